@@ -370,6 +370,23 @@ sold_out = Table(
     Column("reason", Text, nullable=False),
     Column("code", Text),
 )
+pool_usage = Table(
+    "pool_usage",
+    metadata,
+    Column("at", BigInteger, primary_key=True),
+    Column("pool", Text, primary_key=True),
+    Column("capacity_milli", BigInteger, nullable=False),
+    Column("claimed_milli", BigInteger, nullable=False),
+)
+daily_costs = Table(
+    "daily_costs",
+    metadata,
+    Column("day", BigInteger, primary_key=True),
+    Column("pool", Text, primary_key=True),
+    Column("tier", Text, primary_key=True),
+    Column("project", Text, primary_key=True),
+    Column("cost", Double, nullable=False),
+)
 log_tails = Table(
     "log_tails",
     metadata,
