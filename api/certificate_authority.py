@@ -7,7 +7,7 @@ import hashlib
 import ipaddress
 import os
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,15 +42,21 @@ class Authority:
     certificate is used without a restart. `certify` signs client certificates. Agents trust the CA by its `digest`.
     """
 
-    def __init__(self, folder: Path, names: Sequence[str], *, renew_days: float = RENEW_DAYS) -> None:
+    def __init__(
+        self, folder: Path, names: Sequence[str], *, renew_days: float = RENEW_DAYS, share: Callable[[str], str] = str
+    ) -> None:
+        """`share` is offered the CA of this folder, and returns the one that all servers of the store use."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder = folder
         self._renew_days = renew_days
         self._names = tuple(dict.fromkeys((SERVER_NAME, *names)))
         own = folder / "authority.pem"
-        if not own.exists():
-            _write_private(own, b"".join(_make_authority()))
-        text = own.read_bytes()
+        known = own.read_bytes() if own.exists() else b""
+        text = share((known or b"".join(_make_authority())).decode()).encode()
+        if text != known:
+            if known:
+                own.replace(own.with_suffix(".replaced"))
+            _write_private(own, text)
         self._key = serialization.load_pem_private_key(text, None)
         self._certificate = x509.load_pem_x509_certificate(text)
         self.pem = self._certificate.public_bytes(serialization.Encoding.PEM)

@@ -37,16 +37,16 @@ class Finding(NamedTuple):
 
 def database(facts: dict[str, Any]) -> Iterator[Finding]:
     """Checks of the facts that a server reports about its store."""
+    if "postgresql" in facts:
+        yield from _postgres(facts)
+        return
     limit, size = int(facts.get("logLimitBytes") or 64 * MIB), int(facts.get("logBytes") or 0)
     state = "ok" if size <= limit else "warn"
     yield Finding(state, "log", f"{size_of(size)} of at most {size_of(limit)}")
     behind = int(facts.get("logFrames") or 0) - int(facts.get("logFramesDone") or 0)
     pinned = f"a long read keeps {behind} pages in the log" if behind else "no long reads"
     yield Finding("warn" if behind > PINNED_FRAMES else "ok", "readers", pinned)
-    if rotten := list(facts.get("rotten") or ()):
-        from rmctl.store import diagnosis
-
-        yield Finding("FAIL", "resources", diagnosis.describe_corrupt_rows(rotten))
+    yield from _corrupt_rows(facts)
     yield _backup(facts)
     network = facts.get("networkFileSystem")
     message = f"{network}: SQLite requires a local file system" if network else str(facts.get("fileSystem") or "local")
@@ -55,6 +55,23 @@ def database(facts: dict[str, Any]) -> Iterator[Finding]:
     yield Finding("warn" if warning else "ok", "library", str(warning or f"SQLite {facts.get('library')}"))
     yield _disk(int(facts.get("freeBytes") or 0), int(facts.get("databaseBytes") or 0))
     yield from _pending_work(facts)
+
+
+def _postgres(facts: dict[str, Any]) -> Iterator[Finding]:
+    size = size_of(int(facts["databaseBytes"]))
+    yield Finding("ok", "store", f"{facts['store']}, {size}, PostgreSQL {facts['postgresql']}")
+    if not facts["fsync"]:
+        yield Finding("FAIL", "durability", "fsync is off in PostgreSQL, so a power loss can destroy the database")
+    yield from _corrupt_rows(facts)
+    yield _backup(facts)
+    yield from _pending_work(facts)
+
+
+def _corrupt_rows(facts: dict[str, Any]) -> Iterator[Finding]:
+    if rotten := list(facts.get("rotten") or ()):
+        from rmctl.store import diagnosis
+
+        yield Finding("FAIL", "resources", diagnosis.describe_corrupt_rows(rotten))
 
 
 def _backup(facts: dict[str, Any]) -> Finding:

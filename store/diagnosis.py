@@ -51,6 +51,8 @@ def content(tx: Tx) -> Document:
 
 def file(store: Store) -> Document:
     """The database file, its log and its file system. Runs a passive checkpoint."""
+    if store.engine.name != "sqlite":
+        return _describe_postgres(store)
     library: Document = {"library": sqlite3.sqlite_version, "libraryWarning": library_warning()}
     if store.folder is None:
         return library
@@ -66,6 +68,13 @@ def file(store: Store) -> Document:
         "fileSystem": file_system(store.folder),
         "networkFileSystem": network_file_system(store.folder),
     }
+
+
+def _describe_postgres(store: Store) -> Document:
+    settings = map(func.current_setting, ("server_version", "fsync"))
+    with store.read() as tx:
+        version, fsync, size = tx.execute(select(*settings, func.pg_database_size(func.current_database()))).one()
+    return {"store": store.address, "postgresql": version, "fsync": fsync == "on", "databaseBytes": size}
 
 
 def _checkpoint(store: Store) -> tuple[int, int]:

@@ -31,6 +31,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import events, resource_rows
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as table
+from rmctl.store.db.tables import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import ClaimLost, EffectMismatch
 from rmctl.store.notifications import EffectDue, EffectFinished
@@ -45,6 +46,11 @@ UNSURE_SECONDS = 5.0
 """How long an indeterminate effect waits before it is observed again."""
 UNREADABLE_SECONDS = 60.0
 """How long an effect with an unreadable row waits before it is tried again."""
+AGENTS = "agents"
+"""The provider whose effects are orders to nodes."""
+_elsewhere = exists().where(streams.c.node == table.c.target, streams.c.server != bindparam("me"))
+_ours = or_(table.c.provider != AGENTS, ~_elsewhere)
+"""An order is left to the server that has the stream of its node."""
 _insert = prepared(insert(table).on_conflict_do_nothing())
 _find = prepared(select(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
 _of_owner = select(table).where(table.c.uid == bindparam("u")).order_by(table.c.created_at, table.c.key)
@@ -57,6 +63,7 @@ _due = prepared(
     .where(
         table.c.provider == bindparam("p"),
         OPEN,
+        _ours,
         table.c.available_at <= bindparam("now"),
         or_(table.c.token_hash.is_(None), table.c.expires_at <= bindparam("now")),
     )
@@ -113,6 +120,7 @@ _next_due = prepared(
     select(func.min(table.c.available_at)).where(
         table.c.provider == bindparam("p"),
         OPEN,
+        _ours,
         table.c.token_hash.is_(None),
     )
 )
@@ -207,7 +215,7 @@ def claim(
     An effect whose row cannot be read is postponed, so that it does not block the others.
     """
     claims, updates = [], []
-    for row in tx.execute(_due, {"p": provider, "now": tx.now, "limit": limit}).all():
+    for row in tx.execute(_due, {"p": provider, "now": tx.now, "limit": limit, "me": tx.server}).all():
         try:
             found = record_of(row)
         except ValueError:
@@ -224,6 +232,7 @@ def claim(
                 "lease_generation": row.lease_generation + 1,
                 "attempts": row.attempts + 1,
                 "started_at": tx.now,
+                "server": tx.server,
             }
         )
         claimed = changed(found, attempts=row.attempts + 1, started_at=tx.now)
@@ -250,6 +259,7 @@ def claim_one(tx: Tx, record: EffectRecord, *, token: Callable[[], str], lease: 
             lease_generation=table.c.lease_generation + 1,
             attempts=table.c.attempts + 1,
             started_at=tx.now,
+            server=tx.server,
         )
     )
     tx.write(statement)
@@ -346,16 +356,31 @@ def withdraw(tx: Tx, uid: str, key: str) -> None:
 def make_due(tx: Tx, target: str) -> None:
     """Make the open effects of a target due now, because the target is connected again."""
     tx.write(_make_due, {"t": target, "at": tx.now, "available_at": tx.now})
+    if tx.server:
+        tx.notify(EffectDue(AGENTS, tx.now))  # also those that were due, and left to another server
 
 
 def expire_all(tx: Tx) -> None:
-    """Expire the claims of an earlier server. Only the server that holds the folder's lock may do this."""
+    """Expire the claims of an earlier server. No other server may be running."""
     tx.write(_expire, {"now": tx.now})
+
+
+def expire_of(tx: Tx, server: str) -> None:
+    """Expire the claims of a server whose lease is over."""
+    tx.write(update(table).where(table.c.token_hash.is_not(None), table.c.server == server).values(expires_at=tx.now))
+
+
+def take_orders(tx: Tx, node: str) -> None:
+    """Expire the claims of other servers on the orders to a node that has connected to this one."""
+    claimed = (table.c.token_hash.is_not(None), table.c.server != tx.server, OPEN)
+    tx.write(
+        update(table).where(table.c.provider == AGENTS, table.c.target == node, *claimed).values(expires_at=tx.now)
+    )
 
 
 def next_due(tx: Tx, provider: str) -> float | None:
     """When the next unclaimed effect of a provider is due, in unix seconds. Ignores leases that will expire."""
-    at: float | None = tx.execute(_next_due, {"p": provider}).scalar_one_or_none()
+    at: float | None = tx.execute(_next_due, {"p": provider, "me": tx.server}).scalar_one_or_none()
     return at
 
 

@@ -130,3 +130,12 @@ class Failed(StoreError):
 class Full(Failed):
     def __init__(self) -> None:
         super().__init__("disk full: nothing can be written until space is freed")
+
+
+class OutOfStep(Failed):
+    """This server cannot follow the commits of the others any more, and has to start again."""
+
+
+class StreamMoved(StoreError):
+    def __init__(self, node: str) -> None:
+        super().__init__(f"{node} has a newer connection, or its server was taken for lost: connect again")

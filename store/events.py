@@ -61,7 +61,6 @@ _surplus_of = (
     select(table.c.id)
     .where(table.c.uid == bindparam("u"))
     .order_by(table.c.last_at.desc(), table.c.id.desc())
-    .limit(-1)
     .offset(bindparam("keep"))
 )
 _surplus = prepared(_surplus_of.where(table.c.severity == bindparam("s"), table.c.type != AUDIT))

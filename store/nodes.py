@@ -18,7 +18,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import instances, log_tails, node_facts
+from rmctl.store.db.tables import instances, log_tails, node_facts, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import NodeReported
 from rmctl.store.resource_rows import changed
@@ -168,6 +168,7 @@ def set_report_seq(tx: Tx, node: str, seq: int) -> None:
 def drop_facts(tx: Tx, node: str) -> None:
     tx.write(delete(node_facts).where(node_facts.c.node == node))
     tx.write(delete(instances).where(instances.c.node == node))
+    tx.write(delete(streams).where(streams.c.node == node))
 
 
 def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -> tuple[Instance, ...]:

@@ -1,4 +1,7 @@
-"""Notes: sent to the listeners in this process after a write is committed."""
+"""Notes: sent to the listeners after a write is committed, on every server of the store.
+
+They travel between servers as JSON, so their fields are plain data.
+"""
 
 from __future__ import annotations
 
@@ -127,3 +130,18 @@ class RunCancelled:
     """A workflow run was cancelled: its process has to stop."""
 
     run_id: str
+
+
+@dataclass(frozen=True)
+class StreamOwned:
+    """The stream of a node belongs to this server of a shared store, or to none."""
+
+    node: str
+    server: str | None
+
+
+@dataclass(frozen=True)
+class EffectsResumed:
+    """This server has removed the hold on effects."""
+
+    server: str

@@ -17,7 +17,7 @@ from rmctl.store.db.tables import effects, workflow_runs
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
-from rmctl.store.notifications import EffectDue, RunDue
+from rmctl.store.notifications import EffectDue, EffectsResumed, RunDue
 
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
@@ -104,4 +104,5 @@ def resume_effects(tx: Tx) -> bool:
     due = select(workflow_runs.c.run_id).where(workflow_runs.c.state.in_(("pending", "running")))
     for run_id in tx.execute(due.order_by(workflow_runs.c.created_at)).scalars().all():
         tx.notify(RunDue(run_id))
+    tx.notify(EffectsResumed(tx.server))
     return True

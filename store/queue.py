@@ -96,6 +96,7 @@ _claim = prepared(
         lease_generation=table.c.lease_generation + 1,
         claimed_wakes=table.c.wakes,
         last_run_at=bindparam("at"),
+        server=bindparam("by"),
     )
 )
 _claimed = (
@@ -126,7 +127,7 @@ _remove = prepared(delete(table).where(*_key))
 _next_due = prepared(
     select(func.min(table.c.available_at)).where(table.c.lane == bindparam("lane"), table.c.token_hash.is_(None))
 )
-_all = select(*(c for c in table.c if c.name not in ("token_hash", "lane"))).order_by(table.c.available_at)
+_all = select(*(c for c in table.c if c.name not in ("token_hash", "lane", "server"))).order_by(table.c.available_at)
 
 
 @dataclass(frozen=True)
@@ -214,7 +215,7 @@ def claim(
             counts = (row.wakes, row.errors, row.conflicts)
             claims.append(Claim(ref, token(), row.lease_generation + 1, *counts, expires, row.available_at))
     if claims:
-        times = {"expires": expires, "at": tx.now}
+        times = {"expires": expires, "at": tx.now, "by": tx.server}
         tx.write(_claim, [{**_claim_values(tx, each), "g": each.lease_generation - 1, **times} for each in claims])
     return tuple(claims)
 
@@ -384,8 +385,13 @@ def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) 
 
 
 def expire_all(tx: Tx) -> None:
-    """Expire the claims of an earlier server. Only the server that holds the folder's lock may do this."""
+    """Expire the claims of an earlier server. No other server may be running."""
     tx.write(_expire, {"now": tx.now})
+
+
+def expire_of(tx: Tx, server: str) -> None:
+    """Expire the claims of a server whose lease is over."""
+    tx.write(update(table).where(table.c.token_hash.is_not(None), table.c.server == server).values(expires_at=tx.now))
 
 
 def remove(tx: Tx, ref: Ref) -> None:
@@ -427,7 +433,7 @@ def _of_others(lane: int, without: AbstractSet[str], nor: Iterable[Ref]) -> tupl
 
 
 def list_all(tx: Tx) -> tuple[Row[Any], ...]:
-    """All rows by due time, without token hash and lane."""
+    """All rows by due time, without token hash, lane and server."""
     write_wakes(tx)
     return tuple(tx.execute(_all))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -33,6 +33,9 @@ class Store:
     sees one consistent snapshot, and the data folder is locked against a second server.
     """
 
+    server = ""
+    """The id of this server among those of a shared store."""
+
     def __init__(
         self, engine: Engine, environment: Environment, *, folder: Path | None = None, lock: FolderLock | None = None
     ) -> None:
@@ -43,12 +46,20 @@ class Store:
         self._listeners: list[Listener] = []
         self._idle = threading.local()
         self._readers: list[PinnedConnection] = []
-        self._writing = PinnedConnection(engine.connect())
-        self.writer = Writer(environment, self._writing, self._listeners, queue.write_wakes)
+        self._writing, self.writer = self._open_writer()
         self.publishing = self.writer.publishing
         self.turn = self.writer.turn
         self._task: Task | None = None
         self._closed = False
+
+    def _open_writer(self) -> tuple[PinnedConnection, Writer]:
+        connection = PinnedConnection(self.engine.connect())
+        return connection, Writer(self._environment, connection, self._listeners, queue.write_wakes)
+
+    @property
+    def address(self) -> str:
+        """Where the state is, for people."""
+        return "memory" if self.folder is None else str(self.folder / DATABASE)
 
     @classmethod
     def open(
@@ -133,6 +144,10 @@ class Store:
             connection.rollback()
             self._put_back(connection)
 
+    def read_followed(self) -> AbstractContextManager[Tx]:
+        """A snapshot of exactly the state that followers have. Call it while holding `publishing`."""
+        return self.read()
+
     def _take(self) -> PinnedConnection:
         """An idle connection of the calling thread; a thread has one for each snapshot that it keeps open at once."""
         if self.folder is None:
@@ -177,14 +192,17 @@ class Store:
         self.writer.stop()
         if self._task is not None:
             self._task.join()
-        for connection in self._readers:
-            connection.connection.close()
-        if self.folder is not None:
-            self._checkpoint()
-        self._writing.connection.close()
+        self._disconnect()
         self.engine.dispose()
         if self._lock is not None:
             self._lock.release()
+
+    def _disconnect(self) -> None:
+        for connection in self._readers:
+            connection.close()
+        if self.folder is not None:
+            self._checkpoint()
+        self._writing.close()
 
     def _checkpoint(self) -> None:
         """If the disk is full the log stays as it is, and the next start reads it."""

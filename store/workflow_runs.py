@@ -235,8 +235,8 @@ def change(tx: Tx, run: RunRecord, **values: Any) -> None:
 def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | None:
     """Mark a run as running in a new process, which gets the next epoch.
 
-    Returns None for a run that is not due or belongs to another engine, and while effects are held. With `new=False`
-    also for a run that no engine has started yet.
+    Returns None for a run that is not due or belongs to another engine or server, and while effects are held. With
+    `new=False` also for a run that no engine has started yet.
     """
     run = by_id(tx, run_id)
     if run is None or run.state not in ("pending", "running") or pauses.find_hold(tx) is not None:
@@ -244,8 +244,24 @@ def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | 
     if run.engine != engine and not (new and run.engine is None):
         return None
     values = {"state": "running", "epoch": run.epoch + 1, "engine": engine, "error": None}
-    tx.write(update(table).where(table.c.run_id == run_id).values(**values))
+    free = (table.c.state == "pending") | table.c.server.is_(None) | (table.c.server == tx.server)
+    if not tx.write(update(table).where(table.c.run_id == run_id, free).values(server=tx.server, **values)).rowcount:
+        return None
     return replace(run, **values)  # type: ignore[arg-type]
+
+
+def release_of(tx: Tx, server: str) -> None:
+    """Leave the runs of a server whose lease is over to the others."""
+    its = (table.c.state == "running", table.c.server == server)
+    for run_id in tx.execute(select(table.c.run_id).where(*its).order_by(table.c.created_at)).scalars().all():
+        tx.notify(RunDue(run_id))
+    tx.write(update(table).where(*its).values(server=None))
+
+
+def has_moved(tx: Tx, run: RunRecord) -> bool:
+    """Whether another server has taken a run since this one began it."""
+    owner = tx.execute(select(table.c.server).where(table.c.run_id == run.run_id)).scalar_one_or_none()
+    return owner not in (None, tx.server)
 
 
 def record_obstacle(tx: Tx, run_id: str, why: str) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 import random
+import re
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 from urllib.parse import quote
@@ -33,6 +35,14 @@ OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
+FAILOVER = (
+    ("grpc.keepalive_time_ms", 2000),
+    ("grpc.keepalive_timeout_ms", 3000),
+    ("grpc.http2.ping_timeout_ms", 3000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.min_reconnect_backoff_ms", 2000),  # the time limit for connecting
+)
+"""With another server to go to, the agent gives up on one that hangs within five seconds."""
 REFUSED = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
 
 log = structlog.get_logger()
@@ -66,6 +76,12 @@ def target(address: str) -> Target:
     return Target(rest, bare, int(port))
 
 
+def targets(addresses: str) -> list[Target]:
+    """Parse addresses that commas separate. The path of a socket may have commas too. Raises SettingsRefused."""
+    separator = r",\s*(?=unix:|tls://|[^/,]+:\d+(?:,|$))" if addresses.startswith("unix:") else r"\s*,\s*"
+    return [target(address) for address in re.split(separator, addresses)]
+
+
 def _loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -77,11 +93,15 @@ class Connection:
     """The agent's connection to its server, for as long as the agent runs.
 
     `welcome` is called after each Welcome. If the server refuses the node before the first one, the agent exits; after
-    that it retries.
+    that it retries. `address` may name several servers of one database, separated by commas: the agent tries them in a
+    random order, and stays with the first that answers.
     """
 
     def __init__(self, address: str, parts: Parts, trust: Trust, hello: Hello, welcome: Joined) -> None:
-        self._target = target(address)
+        self._targets = deque(targets(address))
+        random.shuffle(self._targets)
+        self._options = (*OPTIONS, *FAILOVER) if len(self._targets) > 1 else OPTIONS
+        self._untried = len(self._targets)
         self._trust = trust
         self._parts = parts
         self._hello = hello
@@ -90,12 +110,25 @@ class Connection:
         self._session_scope: CancelScope | None = None
         self._pauses = pauses(random.uniform)
 
+    @property
+    def _target(self) -> Target:
+        return self._targets[0]
+
     async def run(self) -> None:
         """Connect again and again until cancelled. Raises JoinRefused if the server refuses this node."""
         async with create_task_group() as work:
             while True:
                 log.warning("not connected; retrying", reason=await self._connect(work))
-                await sleep(next(self._pauses))
+                await sleep(self._turn_to_next())
+
+    def _turn_to_next(self) -> float:
+        """Returns the seconds to wait: few, until every server has been tried."""
+        self._targets.rotate()
+        self._untried -= 1
+        if self._untried:
+            return next(pauses(random.uniform))
+        self._untried = len(self._targets)
+        return next(self._pauses)
 
     def renew(self) -> None:
         """Reconnect to send a new Hello, since the inventory has changed."""
@@ -134,12 +167,15 @@ class Connection:
         """Raises OSError if the server is unreachable, JoinRefused if it has another CA."""
         name, host, port = self._target
         if not host:
-            return aio.insecure_channel(name, options=OPTIONS)
+            return aio.insecure_channel(name, options=self._options)
         credentials = await to_thread.run_sync(self._trust.credentials, host, port)
-        return aio.secure_channel(name, credentials, options=(*OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME)))
+        return aio.secure_channel(
+            name, credentials, options=(*self._options, ("grpc.ssl_target_name_override", SERVER_NAME))
+        )
 
     def _joined(self, welcome: wire.Welcome) -> None:
         self._was_welcomed = True
+        self._untried = len(self._targets)
         self._pauses = pauses(random.uniform, round_seconds(welcome.fence_seconds))
         self._welcome(welcome)
 

@@ -100,6 +100,7 @@ class Session:
     async def _send(self, write: Callable[[wire.Up], Awaitable[None]]) -> None:
         """Send Hello, then heartbeats on time, and other messages between them."""
         self._heartbeats.send(0, boottime())
+        self._hello.uptime_ms = int(boottime() * 1000)
         await write(wire.Up(hello=self._hello))
         await self._welcomed.wait()
         seq, due = 0, boottime()

@@ -18,6 +18,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, pauses, queue, resources
 from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
@@ -53,6 +54,7 @@ def accept_hello(
     identity = identify(tx, hello, spare_credential, machine_token)
     if not isinstance(identity, Identified):
         return identity
+    streams.take(tx, hello.node, hello.boot_id, hello.uptime)
     node: Resource[NodeSpec, NodeStatus] = resources.get(tx, Ref("node", hello.node))
     _replace_reported_labels(tx, node, hello.inventory)
     before = nodes.facts(tx, hello.node)

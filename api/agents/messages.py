@@ -74,6 +74,8 @@ class Hello:
     kept: tuple[JobFolder, ...] = ()
     orphans: frozenset[str] = frozenset()
     """Ids of instances that run on the machine without a folder of this agent; some may belong to other nodes."""
+    uptime: float = 0.0
+    """Seconds since the machine booted; 0 from an older agent."""
 
 
 def parse_message(data: bytes) -> wire.Up:
@@ -118,6 +120,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             report_seq=message.report_seq,
             kept=tuple(JobFolder(kept.project, kept.job, kept.job_uid) for kept in message.kept[:MAX_INSTANCES]),
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
+            uptime=message.uptime_ms / 1000,
         )
     except ValueError as error:
         raise Malformed(f"hello.{error}") from error

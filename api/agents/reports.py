@@ -24,6 +24,7 @@ from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, nodes, pauses, queue, resources
+from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import interruptions
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
@@ -139,8 +140,8 @@ class AgentFacts:
         return tuple(one for one in references if not needed & {one, digest_of(one) or one})
 
     def hurry(self, node: str) -> None:
-        """Make effects due now that wait for this node, or whose outcome on it is unknown."""
-        self._store.write(lambda tx: effects.make_due(tx, node))
+        """Make effects due now that wait for this node, or whose outcome on it is unknown. Raises StreamMoved."""
+        self._store.write(lambda tx: _hurry(tx, node))
 
     def disconnected(self, node: str) -> None:
         self._duplicates.disconnected(node)
@@ -162,7 +163,13 @@ class AgentFacts:
             self._quiet.discard(node.name)
 
 
+def _hurry(tx: Tx, node: str) -> None:
+    streams.check_here(tx, node)
+    effects.make_due(tx, node)
+
+
 def _store_reports(tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
+    streams.check_here(tx, reports[0].node)
     return [_store_report(tx, report) for report in reports]
 
 
@@ -181,7 +188,7 @@ def _store_report(tx: Tx, report: Report) -> StopJob | None:
 
 def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:
     facts = nodes.facts(tx, node)
-    if facts is None:
+    if facts is None or not streams.is_here(tx, node):
         return
     nodes.put_facts(tx, replace(facts, inventory=replace(facts.inventory, images=references)))
     pulled = [reference for reference in references if reference not in facts.inventory.images]
@@ -209,9 +216,13 @@ def _store_heartbeats(tx: Tx, beating: Sequence[str], quiet: frozenset[str]) -> 
         nodes.heartbeat(tx, node)
         if node in quiet:
             _wake_node(tx, node)
+    streams.keep_disconnected(tx)
 
 
 def _store_disconnect(tx: Tx, node: str) -> None:
+    if not streams.is_here(tx, node):
+        return
+    streams.release(tx, node)
     nodes.set_connected(tx, node, connected=False)
     _wake_node(tx, node)
 

@@ -35,6 +35,7 @@ from rmctl.api.agents.messages import (
     parse_report,
     parse_result,
 )
+from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.report_batch import Report, ReportBatch
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.listeners import AddressRefused, listener
@@ -44,7 +45,7 @@ from rmctl.controllers.providers.agent_commands import Command, ForgetJob, StopJ
 from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Answer
-from rmctl.store.errors import StoreError
+from rmctl.store.errors import StoreError, StreamMoved
 from rmctl.store.store import Store
 
 T = TypeVar("T")
@@ -65,6 +66,7 @@ OPTIONS = (
     ("grpc.max_metadata_size", METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", METADATA_BYTES),
     ("grpc.so_reuseport", 0),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1000),
 )
 log = structlog.get_logger("rmctl.agents")
 Requests = AsyncIterator[bytes]
@@ -90,7 +92,10 @@ def build(
 ) -> AgentService:
     """The service over a store, as the server composes it."""
     facts = AgentFacts(store, lambda node, folder: connections.tell(node, forget_command(folder)), machine_token)
-    return AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
+    made = AgentService(facts, connections, heartbeat_seconds=heartbeat_seconds)
+    if store.server:
+        store.subscribe(partial(follow_servers, store.server, connections, made.ask_anew))
+    return made
 
 
 def forget_command(folder: JobFolder) -> ForgetJob:
@@ -133,10 +138,15 @@ class AgentService:
         """Instances that would be stopped if effects were not held."""
         return self._facts.strays()
 
-    async def start(self, addresses: Sequence[str], credentials: grpc.ServerCredentials | None = None) -> None:
+    async def start(
+        self,
+        addresses: Sequence[str],
+        credentials: grpc.ServerCredentials | None = None,
+        others: Sequence[grpc.GenericRpcHandler[bytes, bytes]] = (),
+    ) -> None:
         """Listen on addresses such as `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`; sets `ports`.
 
-        Raises AddressRefused.
+        `others` are more services on the same addresses. Raises AddressRefused.
         """
         targets = [target(address) for address in addresses]
         if credentials is None and any(tls for _, tls in targets):
@@ -150,7 +160,7 @@ class AgentService:
         self._tasks = [asyncio.create_task(task) for task in tasks]
         server = aio.server(options=OPTIONS)
         handler = grpc.stream_stream_rpc_method_handler(self.session)
-        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Session": handler}),))
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Session": handler}), *others))
         self.ports = tuple(bind(server, address, credentials if tls else None) for address, tls in targets)
         await server.start()
         self._server = server
@@ -170,6 +180,8 @@ class AgentService:
         except StreamEnded as ended:
             log.info("stream ended", code=ended.code.name, reason=ended.text)
             await context.abort(ended.code, ended.text)
+        except StreamMoved as moved:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(moved))
         except StoreError as error:
             log.warning("the store takes no writes", error=str(error))
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))

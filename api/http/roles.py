@@ -51,7 +51,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
             "/ui", "/ui/", "/ui/moves", "/ui/fleet", "/ui/runs", "/ui/runs/{run}", "/ui/kinds",
             "/ui/{plural}", "/ui/{kind}/{name}",
             "/ui/job/{name}/log", "/ui/job/{name}/log/text",
-            f"{ROOT}/server", f"{ROOT}/server/authority",
+            f"{ROOT}/server", f"{ROOT}/server/authority", f"{ROOT}/server/members",
             f"{ROOT}/definitions/{{kind}}/schema", f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs",
             "/api/v1/events", "/api/v1/namespaces/{project}/events",
             "/api/v1/services", "/api/v1/namespaces/{project}/services",

@@ -141,6 +141,7 @@ class Hello(_message.Message):
     REPORT_SEQ_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     ORPHANS_FIELD_NUMBER: _builtins.int
+    UPTIME_MS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     credential: _builtins.str
     """The node's own secret. Together with a join token it is the one to register: the agent creates and keeps it before it
@@ -152,6 +153,8 @@ class Hello(_message.Message):
     agent_version: _builtins.str
     report_seq: _builtins.int
     """Every report up to this number is in `instances`; the next one has the number after it."""
+    uptime_ms: _builtins.int
+    """Since the machine booted. It orders the Hellos that several servers have got."""
     @_builtins.property
     def inventory(self) -> Global___Inventory: ...
     @_builtins.property
@@ -182,10 +185,11 @@ class Hello(_message.Message):
         report_seq: _builtins.int = ...,
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
         orphans: _abc.Iterable[_builtins.str] | None = ...,
+        uptime_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["inventory", b"inventory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,7 +23,8 @@ def agent(
     server: Annotated[
         str,
         typer.Option(
-            metavar="ADDRESS", help="address of the server [default: RM_AGENTS, else agents.sock in the data folder]"
+            metavar="ADDRESS",
+            help="server, or several with commas [default: RM_AGENTS, else agents.sock in the data folder]",
         ),
     ] = "",
     token: Annotated[

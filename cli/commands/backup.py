@@ -17,6 +17,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.errors import BadEnvironment, UsageProblem
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, safe, say
+from rmctl.cli.server.store_url import STORE_HELP, store_problem
 
 PART_BYTES = 1024 * 1024
 BACKUP_MODE = 0o600
@@ -26,32 +27,28 @@ def backup(
     context: typer.Context,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="file to write")],
     replace: Annotated[bool, typer.Option("--replace", help="overwrite FILE if it exists")] = False,
+    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to read without a server")] = None,
 ) -> int:
     """Write a verified backup of a running server. The values of secrets are not included: also copy DIR/secrets."""
     session: Session = context.obj
     form = session.output("json")
+    _check_store(store)
     if file.is_dir():
         raise UsageProblem(f"{file}: is a directory")
     if file.exists() and not replace:
         raise UsageProblem(f"{file}: already exists", hint="--replace overwrites it after the new backup is verified")
     made = file.with_name(f".{file.name}.new")
     try:
-        headers = _download(session, made)
+        facts = _download(session, made) if store is None else _copy(store, made)
         made.replace(file)
         _sync_folder(file)
     except OSError as error:
         raise BadEnvironment(f"{file}: {(error.strerror or str(error)).lower()}") from None
     finally:
         made.unlink(missing_ok=True)
-    written = {
-        "file": str(file.absolute()),
-        "sha256": headers["rmctl-backup-sha256"],
-        "revision": int(headers["rmctl-backup-revision"]),
-        "schema": headers["rmctl-backup-schema"],
-        "resources": int(headers["rmctl-backup-resources"]),
-        "bytes": file.stat().st_size,
-    }
-    session.client.send("POST", paths.KEPT, {"sha256": written["sha256"], "file": written["file"]})
+    written = {"file": str(file.absolute()), **facts, "bytes": file.stat().st_size}
+    if store is None:
+        session.client.send("POST", paths.KEPT, {"sha256": written["sha256"], "file": written["file"]})
     if form:
         emit_json(written)
         return 0
@@ -61,8 +58,34 @@ def backup(
     return 0
 
 
-def _download(session: Session, made: Path) -> dict[str, str]:
-    """Download a backup and return the headers. Raises BadEnvironment if its checksum is wrong."""
+def _check_store(url: str | None) -> None:
+    if url is not None and (problem := store_problem(url)):
+        raise UsageProblem(f"--store: {problem}")
+
+
+def _copy(url: str, made: Path) -> dict[str, str | int]:
+    """Like `_download`, from the database itself."""
+    from rmctl.store.errors import StoreError
+    from rmctl.store.maintenance import backups
+    from rmctl.store.postgres.engine import open_engine
+    from rmctl.store.postgres.store import refusing
+
+    made.unlink(missing_ok=True)
+    try:
+        with refusing(url):
+            copy = backups.make(open_engine(url), made)
+    except StoreError as error:
+        raise BadEnvironment(str(error)) from None
+    return {
+        "sha256": copy.sha256,
+        "revision": copy.revision,
+        "schema": copy.schema,
+        "resources": copy.rows["resources"],
+    }
+
+
+def _download(session: Session, made: Path) -> dict[str, str | int]:
+    """Download a backup and describe it. Raises BadEnvironment if its checksum is wrong."""
     made.unlink(missing_ok=True)
     handle = os.open(made, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, BACKUP_MODE)
     with os.fdopen(handle, "w+b") as file:
@@ -75,7 +98,12 @@ def _download(session: Session, made: Path) -> dict[str, str]:
             found.update(part)
     if found.hexdigest() != headers.get("rmctl-backup-sha256"):
         raise BadEnvironment("the backup is incomplete: its checksum is wrong; nothing was written")
-    return headers
+    return {
+        "sha256": headers["rmctl-backup-sha256"],
+        "revision": int(headers["rmctl-backup-revision"]),
+        "schema": headers["rmctl-backup-schema"],
+        "resources": int(headers["rmctl-backup-resources"]),
+    }
 
 
 def _sync_folder(file: Path) -> None:
@@ -95,18 +123,27 @@ def restore(
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="move an existing database aside")] = False,
     verify_only: Annotated[bool, typer.Option("--verify-only", help="verify the backup without restoring it")] = False,
+    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to restore into")] = None,
 ) -> int:
-    """Verify a backup and restore it into a data folder. The server of that folder must be stopped."""
+    """Verify a backup and restore it into a data folder or into PostgreSQL. Its servers must be stopped."""
     session: Session = context.obj
     form = session.output("json")
     from rmctl.store.errors import StoreError
     from rmctl.store.maintenance import backups
     from rmctl.store.maintenance import restore as restoring
 
+    _check_store(store)
     folder = (data or data_folder()).absolute()
+    target = str(folder)
     try:
         if verify_only:
             verified, aside = backups.verify(file), None
+        elif store is not None:
+            from rmctl.store.postgres import restore as postgres
+            from rmctl.store.postgres.engine import describe
+
+            done = postgres.restore(file, store, folder, by=_user(), now=session.now(), replace=replace)
+            verified, aside, target = done.verified, done.aside, describe(store)
         else:
             done = restoring.restore(file, folder, by=_user(), now=session.now(), replace=replace)
             verified, aside = done.verified, done.aside
@@ -129,11 +166,12 @@ def restore(
         )
         return 0
     summary = f"{verified.rows['resources']} resources, revision {verified.revision}, schema {verified.schema}"
-    out(safe(f"{file} is valid: {summary}" if verify_only else f"{folder} restored from {file}: {summary}"))
+    out(safe(f"{file} is valid: {summary}" if verify_only else f"{target} restored from {file}: {summary}"))
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
     if not verify_only:
-        say("Next: rmctl server (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")
+        start = "rmctl server" if store is None else "rmctl server --store URL"
+        say(f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")
     return 0
 
 

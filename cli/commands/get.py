@@ -22,6 +22,8 @@ EVENTS = ("events", "event", "ev")
 MISSING = (2, 0.0, "")
 """Sorts resources without the value behind all others."""
 RECORDS = ("effects", "effect", "queue", "runs", "run")
+SERVERS = ("servers", "server")
+"""A custom kind of this name goes first."""
 
 
 def get(
@@ -58,6 +60,12 @@ def get(
         from rmctl.cli.commands.records import show_records
 
         return show_records(session, what, form, all_projects=all_projects)
+    if what[0].lower() in SERVERS and not any(kind.plural == "servers" for kind in served_kinds(session)):
+        from rmctl.cli.commands.server import list_servers
+
+        if watch or selector or fields or sort_by or problems:
+            raise UsageProblem("servers are not resources: only -o and --no-headers apply to them")
+        return list_servers(session, what[1:], form, headers=not no_headers)
     wanted = _targets(session, what)
     query = {name: text for name, text in (("labelSelector", selector), ("fieldSelector", fields)) if text}
     named = any(target.name for target in wanted)

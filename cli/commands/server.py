@@ -12,13 +12,15 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Deadline
-from rmctl.cli.errors import CliError, TimedOut, Unreachable, UsageProblem
+from rmctl.cli.errors import CliError, ServerRefused, TimedOut, Unreachable, UsageProblem
 from rmctl.cli.output.durations import seconds, span
-from rmctl.cli.output.formats import emit, emit_json, emit_yaml
+from rmctl.cli.output.formats import emit, emit_json, emit_yaml, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
+from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.wire import World
+from rmctl.resources.durations import format_age
 from rmctl.resources.version import VERSION
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
@@ -33,7 +35,7 @@ def server(
     data: Annotated[
         Path | None, typer.Option(metavar="DIR", help="data folder [default: RM_DATA, else ~/.local/state/rmctl]")
     ] = None,
-    store: Annotated[str | None, typer.Option(hidden=True)] = None,
+    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} [default: SQLite in DIR]")] = None,
     http: Annotated[
         list[str] | None, typer.Option(metavar="ADDRESS", help="additional address for clients, HOST:PORT; repeatable")
     ] = None,
@@ -55,10 +57,17 @@ def server(
         from rmctl.cli.server.workbench import work
 
         return work(context.obj, dev)
-    if store is not None:
-        raise UsageProblem(f'--store "{store}": not supported; the state is kept in the data folder')
+    if store is not None and (problem := store_problem(store)):
+        raise UsageProblem(f"--store: {problem}")
     run = import_module("rmctl.cli.server.main").run
-    code = run(data=data or data_folder(), http=tuple(http or ()), agents=tuple(agents or ()), config=config, log=log)
+    code = run(
+        data=data or data_folder(),
+        http=tuple(http or ()),
+        agents=tuple(agents or ()),
+        config=config,
+        log=log,
+        store=store,
+    )
     return code if isinstance(code, int) else 0
 
 
@@ -77,6 +86,25 @@ def status(context: typer.Context) -> int:
     out()
     hidden = ("pid", "kind", "apiVersion", "metadata")
     out_lines(lines([(LABELS.get(key, key), _cell(value)) for key, value in found.items() if key not in hidden]))
+    return 0
+
+
+def list_servers(session: Session, names: list[str], form: str, *, headers: bool) -> int:
+    """`rmctl get servers`."""
+    found = [one for one in session.client.get(f"{paths.SERVER}/members")["items"] if not names or one["name"] in names]
+    if missing := sorted(set(names) - {one["name"] for one in found}):
+        raise ServerRefused(404, "NotFound", f'server "{safe(missing[0])}": not found', hint="rmctl get servers")
+    if form == "name":
+        out_lines([safe(one["name"]) for one in found])
+    elif form not in ("", "wide"):
+        emit(listed(found), form)
+    else:
+        world = World(session.now())
+        rows = [("NAME", "STATE", "NODES", "AGE", "HEARD", "VERSION", "ADDRESS")] if headers else []
+        for one in found:
+            age, heard = (format_age(max(world.since(one[key]) or 0, 0)) for key in ("startedAt", "renewedAt"))
+            rows.append((one["name"], one["state"], str(one["nodes"]), age, heard, one["version"], one["address"]))
+        out_lines(lines(rows))
     return 0
 
 

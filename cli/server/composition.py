@@ -7,7 +7,7 @@ import os
 import signal
 import ssl
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -39,6 +39,7 @@ from rmctl.controllers.planning.reservation_preview import preview_reservation
 from rmctl.controllers.planning.service_preview import preview_service
 from rmctl.controllers.planning.spares_preview import buy_spares
 from rmctl.controllers.plugins.host import PluginHost as Plugins
+from rmctl.controllers.providers.agent_commands import Command
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import Cloud
@@ -49,9 +50,10 @@ from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
 from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Answer
 from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources
-from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.auth.secrets import SecretFiles, any_sealed
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
     from starlette.applications import Starlette
 
     from rmctl.api.certificate_authority import Authority
+    from rmctl.cli.server.cluster import Cluster
 
 log = structlog.get_logger("rmctl.server")
 RENEWAL_SECONDS = 12 * 3600.0
@@ -87,7 +90,6 @@ class Server:
         settle_in()
         self._plugins = plugins
         self._settings = settings
-        self._environment = Threads()
         self._stopping = asyncio.Event()
         self._ready = False
         self._loop = asyncio.get_running_loop()
@@ -97,12 +99,15 @@ class Server:
         self._http = [listener(address) for address in settings.http]
         self._agent_listeners = [listener(address) for address in settings.agents]
         point = Failpoint(settings.kill_at)
-        self._store = Store.open(folder, self._environment, migrated=point.migrated)
+        self._cluster = cluster = _cluster(settings, self._request_stop)
+        self._environment = cluster.environment if cluster else Threads()
+        self._store = cluster.store if cluster else Store.open(folder, self._environment, migrated=point.migrated)
         if settings.kill_at:
             self._store.subscribe(point.committed)
-        self._authority = _authority(folder / "tls", [*self._http, *self._agent_listeners])
+        self._authority = _authority(folder / "tls", [*self._http, *self._agent_listeners], cluster)
         self._connections = Connections()
-        self._secrets = SecretFiles(folder / "secrets", self._environment.token)
+        self._secrets = cluster.secrets if cluster else _secret_files(self._store, folder / "secrets")
+        self._relay = cluster.relay(self._connections, self._authority) if cluster else None
         cadence = settings.cadence
         driver = AgentDriver(
             self._connections, secrets=self._secrets.value, texts=self._find_text, seconds=cadence.answer_seconds
@@ -119,6 +124,7 @@ class Server:
             dry=settings.effects == "record",
             retention=Retention(cadence.keep_changes, cadence.keep_days, cadence.upkeep_seconds),
             scheduling=scheduling,
+            membership=cluster.membership if cluster else None,
         )
         asked = settings.definitions
         self._definitions = DefinitionHost(
@@ -156,7 +162,10 @@ class Server:
         self._audit.start()
         token = _listener_token(self._settings.folder) if http else ""
         credentials = self._authority.grpc_credentials() if self._authority else None
-        await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials)
+        others = [self._relay.handler()] if self._relay else []
+        await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, others)
+        if self._cluster:
+            await asyncio.to_thread(self._cluster.advertise, self._bound_for_agents(), self.agents_socket)
         app = build(self._services(token, http))
         serving = self._start_http(app, http)
         renewing = asyncio.create_task(self._renew_certificate()) if self._authority else None
@@ -169,6 +178,8 @@ class Server:
             if renewing:
                 renewing.cancel()
             await self._stop(app, serving)
+        if self._cluster and self._cluster.failure:
+            raise self._cluster.failure
 
     def _start_http(self, app: Starlette, http: list[socket]) -> list[tuple[Uvicorn, asyncio.Task[None]]]:
         """One uvicorn server for plain connections, and one for TLS."""
@@ -200,6 +211,8 @@ class Server:
             server.should_exit = True
         await asyncio.gather(*(task for _, task in serving))
         app.state.threads.close()
+        if self._cluster:
+            await asyncio.to_thread(self._cluster.membership.stop)
         await asyncio.to_thread(self._store.close)
         for path in (self.http_socket, self.agents_socket):
             path.unlink(missing_ok=True)
@@ -242,13 +255,18 @@ class Server:
     def _request_stop(self) -> None:
         self._loop.call_soon_threadsafe(self._stopping.set)
 
+    def _bound_for_agents(self) -> list[Listener]:
+        ports = self._agents.ports[1:]
+        return [one._replace(port=port) for one, port in zip(self._agent_listeners, ports, strict=True)]
+
+    def _execute(self, node: str, order: Command, seconds: float) -> Answer:
+        return (self._relay or self._connections).send(node, order, seconds=seconds)
+
     def _services(self, token: str, http: list[socket]) -> Services:
         settings = self._settings
         ports = [made.getsockname()[1] for made in http]
         listeners = [one._replace(port=port) for one, port in zip(self._http, ports, strict=True)]
-        agents = [
-            one._replace(port=port) for one, port in zip(self._agent_listeners, self._agents.ports[1:], strict=True)
-        ]
+        agents = self._bound_for_agents()
         return Services(
             store=self._store,
             now=self._environment.now,
@@ -289,7 +307,7 @@ class Server:
             lend=self._definitions.lend,
             shape=self._definitions.shapes.find_shape,
             shapes=self._definitions.shapes.list_shared,
-            execute=lambda node, order, seconds: self._connections.send(node, order, seconds=seconds),
+            execute=self._execute,
             resumed=self._agents.ask_anew,
             strays=self._agents.strays,
             compare_machines=self._audit.compare,
@@ -303,13 +321,33 @@ def _first_pool(tx: Tx) -> None:
         resources.create(tx, Ref("pool", "default"), FIRST_POOL)
 
 
-def _authority(folder: Path, listeners: list[Listener]) -> Authority | None:
+def _cluster(settings: ServerSettings, stop: Callable[[], None]) -> Cluster | None:
+    if not settings.store:
+        return None
+    from rmctl.cli.server.cluster import Cluster
+
+    return Cluster(settings, stop)
+
+
+def _secret_files(store: Store, folder: Path) -> SecretFiles:
+    """With the values that a backup from PostgreSQL has brought along."""
+    with store.read() as tx:
+        sealed = any_sealed(tx)
+    if sealed:
+        from rmctl.store.auth.sealed_secrets import SealedSecrets
+
+        SealedSecrets(store, folder, Threads().token).move_to_files()
+    return SecretFiles(folder, Threads().token)
+
+
+def _authority(folder: Path, listeners: list[Listener], cluster: Cluster | None) -> Authority | None:
     """The certificate authority, if a listener uses TLS. Its library is slow to import."""
     if not any(one.tls for one in listeners):
         return None
     from rmctl.api.certificate_authority import Authority
 
-    return Authority(folder, names_of_this_machine(listeners))
+    share = partial(cluster.secrets.share, "authority") if cluster else str
+    return Authority(folder, names_of_this_machine(listeners), share=share)
 
 
 def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:

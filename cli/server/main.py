@@ -29,6 +29,7 @@ def run(
     agents: Sequence[str] = (),
     config: Path | None = None,
     log: str | None = None,
+    store: str | None = None,
 ) -> int:
     """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a local problem."""
     from rmctl.cli.server import logging as server_log
@@ -43,7 +44,7 @@ def run(
     if problem:
         return _fail(problem, 2)
     try:
-        flags = {"data": str(data), "http": tuple(http), "agents": tuple(agents), "log": log}
+        flags = {"data": str(data), "http": tuple(http), "agents": tuple(agents), "log": log, "store": store}
         settings = server_settings.read(flags, config=config)
         server_log.configure(settings.log, settings.log_level)
     except Invalid as invalid:
@@ -78,7 +79,7 @@ def _serve(
         list_them = f"rmctl doctor --data {quote(str(data))} lists all of them"
         return _fail(f"{error}: {list_them}, rmctl restore restores a backup", 5)
     except Failed as error:
-        return _fail(f"{data / 'state.db'}: {error}", 5)
+        return _fail(str(error) if settings.store else f"{data / 'state.db'}: {error}", 5)
     except OSError as error:
         where = f"{error.filename}: " if error.filename else ""
         return _fail(f"{where}{(error.strerror or str(error)).lower()}", 5)

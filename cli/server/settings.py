@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
+from rmctl.api.listeners import AddressRefused, listener
+from rmctl.cli.server.store_url import store_problem
 from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import Folders
 from rmctl.controllers.placement_settings import Scheduling
@@ -146,6 +148,12 @@ class ServerSettings(Frozen):
     """`http` and `agents` are additional addresses for clients and for agents, as HOST:PORT."""
 
     data: Text
+    store: Annotated[Text, Field(repr=False)] = ""
+    """The URL of a database on PostgreSQL; empty for SQLite in the data folder."""
+    name: Annotated[Text, Field(max_length=253)] = ""
+    """The name of this server among those of a database; by default its host name."""
+    peer_address: Text = ""
+    """The address of this server for the other servers; by default one of `agents`."""
     http: tuple[Text, ...] = ()
     agents: tuple[Text, ...] = ()
     agent_address: Text = ""
@@ -200,9 +208,24 @@ def read(
         settings = parse(ServerSettings, merged, path="settings")
     except Invalid as invalid:
         raise Invalid([*invalid.errors, *problems]) from None
+    problems += _store_problems(settings)
     if problems:
         raise Invalid(problems)
     return settings
+
+
+def _store_problems(settings: ServerSettings) -> Iterator[FieldError]:
+    if settings.store and (problem := store_problem(settings.store)):
+        yield FieldError("settings.store", problem)
+    if settings.store and settings.workflows.engine != "store":
+        yield FieldError(
+            "settings.workflows.engine", '"dbos" keeps steps in a file of one server; use "store" with PostgreSQL'
+        )
+    if settings.peer_address:
+        try:
+            listener(settings.peer_address)
+        except AddressRefused as refused:
+            yield FieldError("settings.peerAddress", str(refused))
 
 
 def _experiments(settings: Mapping[str, Any]) -> list[FieldError]:
@@ -228,7 +251,7 @@ def _variables(variables: Mapping[str, str]) -> dict[str, Any]:
         elif key in ("http", "agents"):
             found[key] = text.split(",")
         elif key is not None and word != CADENCE:
-            found[key] = _number(text)
+            found[key] = text if key == "name" else _number(text)
     return found
 
 

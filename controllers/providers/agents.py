@@ -196,6 +196,15 @@ class Connections:
         for stream in streams:
             stream.close(reason)
 
+    def close_one(self, node: str, reason: str) -> None:
+        """Like `close`, for one node."""
+        with self._lock:
+            stream = self._streams.get(node)
+            if stream is not None:
+                self._returning.add(node)
+        if stream is not None:
+            stream.close(reason)
+
     def _drop_waiting(self, node: str) -> list[Answered]:
         self._unanswered.pop(node, None)
         return [self._waiting.pop(key) for key in list(self._waiting) if key[0] == node]

@@ -12,6 +12,7 @@ import structlog
 
 from rmctl.controllers.runtime.driver import EffectDriver, PostingDriver
 from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
 from rmctl.resources.records.effect import Absent, Answer, Applied, EffectRecord, Observation, Rejected, Unknown
@@ -69,7 +70,9 @@ class EffectWorkers:
         workers: int = 8,
         started_at: float,
         dry: bool = False,
+        membership: Membership | None = None,
     ) -> None:
+        self._membership = membership
         self._store = store
         self._fleet = fleet
         self._environment = environment
@@ -249,6 +252,8 @@ class EffectWorkers:
             return Rejected(
                 "its record does not match its fingerprint, so the driver was not called", code="DAMAGED"
             ), False
+        if self._membership is not None and not self._membership.covers(effect.started_at or 0.0):
+            raise ObserveFailed("the lease of this server has run out since it took the effect")
         try:
             return (self._driver.apply(effect) if self._posting is None else self._post(claim, began)), False
         except Exception as error:  # the call may have succeeded before the driver raised

@@ -88,7 +88,7 @@ class Fleet:
     def hydrate(self) -> None:
         """Load the whole store once, then follow its writes."""
         with self._store.publishing:
-            with self._store.read() as tx:
+            with self._store.read_followed() as tx:
                 self._load(tx)
             self._store.add_follower(self)
 

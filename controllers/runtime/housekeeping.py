@@ -12,6 +12,7 @@ import structlog
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, workflow_runs
 from rmctl.store.capacity import placement_log
+from rmctl.store.cluster import servers
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
 from rmctl.store.maintenance import finished_moves, removal, retention
@@ -117,5 +118,8 @@ class Housekeeping:
 
     def _run(self) -> None:
         while not self._over.wait(self._kept.look_seconds):
-            with suppress(Failed):  # only after `stop`; the next server continues
-                self.run_due()
+            with suppress(Failed):  # the next round continues
+                with self._store.read() as tx:
+                    leads = servers.leads(tx)
+                if leads:
+                    self.run_due()

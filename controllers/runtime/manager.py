@@ -12,9 +12,11 @@ from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
+from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.passes import TOGETHER, Passes
 from rmctl.controllers.runtime.silence import SilenceDetector
 from rmctl.store import effects, nodes, pauses, queue
+from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.maintenance import retention
@@ -40,8 +42,13 @@ class Manager:
         dry: bool = False,
         retention: Retention | None = None,
         scheduling: Scheduling = PLAIN,
+        membership: Membership | None = None,
     ) -> None:
-        """With `dry` effects are recorded and not carried out. Without `retention` finished work is kept forever."""
+        """With `dry` effects are recorded and not carried out. Without `retention` finished work is kept forever.
+
+        A shared store needs a `membership`.
+        """
+        self._membership = membership
         self.store = store
         self._dry = dry
         self.started_at = environment.now()
@@ -57,7 +64,14 @@ class Manager:
         )
         self.effects = tuple(
             EffectWorkers(
-                store, self.fleet, environment, driver, workers=effect_workers, started_at=self.started_at, dry=dry
+                store,
+                self.fleet,
+                environment,
+                driver,
+                workers=effect_workers,
+                started_at=self.started_at,
+                dry=dry,
+                membership=membership,
             )
             for driver in drivers
         )
@@ -68,6 +82,8 @@ class Manager:
     def take_over(self) -> None:
         """Void the claims of earlier servers. Call it before any other part of this server claims keys."""
         if not self._taken_over:
+            if self._membership is not None:
+                self._membership.start()
             self.store.write(partial(_take_over, dry=self._dry))
             self._taken_over = True
 
@@ -93,11 +109,13 @@ class Manager:
 
 
 def _take_over(tx: Tx, *, dry: bool) -> None:
-    """Void the claims of earlier servers, and count every node's silence from now. The folder's lock is held."""
-    queue.expire_all(tx)
-    effects.expire_all(tx)
-    retention.reschedule_after_clock_change(tx)
-    nodes.restart_clocks(tx)
+    """Void the claims of earlier servers, and count every node's silence from now, unless other servers run."""
+    servers.expire_overdue(tx)
+    if all(server.id == tx.server for server in servers.list_live(tx)):
+        queue.expire_all(tx)
+        effects.expire_all(tx)
+        retention.reschedule_after_clock_change(tx)
+        nodes.restart_clocks(tx)
     hold = pauses.find_hold(tx)
     if dry and hold is None:
         pauses.hold_effects(tx, "this server only records effects", by=SETTINGS)

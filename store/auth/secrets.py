@@ -18,6 +18,8 @@ PRIVATE_FILE = 0o600
 PRIVATE_FOLDER = 0o700
 DIGEST_LETTERS = 12
 INDEX_PREFIX = "secret/"
+SEALING_KEY = "sealing-key"
+"""The id of the key, in a database that has encrypted values."""
 
 
 class SecretFiles:
@@ -135,6 +137,10 @@ def list_all(tx: Tx, project: str | None = None) -> tuple[SecretKey, ...]:
         _, owner, name, key = entry.split("/", 3)
         found.append(SecretKey(owner, name, key, str(value["digest"]), float(value["at"])))
     return tuple(found)
+
+
+def any_sealed(tx: Tx) -> bool:
+    return meta.find(tx, SEALING_KEY) is not None
 
 
 def contains(tx: Tx, project: str, name: str, key: str) -> bool:

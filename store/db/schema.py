@@ -44,7 +44,7 @@ class Schema:
             if store:
                 raise Refused(
                     f"{path} is empty, though this folder holds store {store}: put a backup in its place, "
-                    f"or remove {path.with_name('lock')} to start with a new store"
+                    f"or remove {path.with_name('lock')} to start with a new store; a store on PostgreSQL needs --store"
                 )
             return
         try:
@@ -72,12 +72,19 @@ class Schema:
                 if found is not None and found != self.head and keep is not None:
                     keep(found)
                 if found != self.head:
-                    self._config.attributes["connection"] = connection
-                    command.upgrade(self._config, "head")
+                    self.migrate(connection)
                 with connection.begin():
-                    return _store_id(connection, environment)
+                    return ensure_store_id(connection, environment)
         except (DatabaseError, sqlite3.DatabaseError) as error:
             raise Refused(f"the database cannot be read: {getattr(error, 'orig', error)}") from error
+
+    def migrate(self, connection: Connection) -> None:
+        self._config.attributes["connection"] = connection
+        command.upgrade(self._config, "head")
+
+    def stamp(self, connection: Connection) -> None:
+        """Record that the tables are those of the newest revision."""
+        MigrationContext.configure(connection).stamp(ScriptDirectory.from_config(self._config), self.head)
 
 
 def check_revision(path: Path, recorded: int) -> int:
@@ -107,8 +114,12 @@ def prepare(engine: Engine, environment: Environment) -> None:
     Schema().prepare(engine, environment)
 
 
-def _store_id(connection: Connection, environment: Environment) -> str:
-    found = connection.execute(select(meta.c.value).where(meta.c.name == "store")).scalar_one_or_none()
+def find_store_id(connection: Connection) -> str | None:
+    return connection.execute(select(meta.c.value).where(meta.c.name == "store")).scalar_one_or_none()
+
+
+def ensure_store_id(connection: Connection, environment: Environment) -> str:
+    found = find_store_id(connection)
     if found is None:
         found = environment.uuid()
         connection.execute(insert(meta).values(name="store", value=found))

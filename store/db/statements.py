@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import namedtuple
+from collections import defaultdict, namedtuple
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from operator import itemgetter
 from typing import Any
@@ -50,7 +50,7 @@ class Rows:
 
 
 class Statement:
-    """A SQLAlchemy Core statement with its compiled forms, one for each set of parameter names.
+    """A SQLAlchemy Core statement with its compiled forms, one for each database and set of parameter names.
 
     Core takes some 60 µs an execution to look up the compiled form and to process the result. Neither is needed here:
     all columns are texts and numbers, which the driver returns as they are.
@@ -62,7 +62,7 @@ class Statement:
         self.element = element
         self.table: str = "" if element.is_select else element.table.name  # type: ignore[attr-defined]
         """The table that the statement writes to; empty for a query."""
-        self._forms: dict[tuple[str, ...], tuple[str, Arguments]] = {}
+        self._forms: dict[str, dict[tuple[str, ...], tuple[str, Arguments]]] = defaultdict(dict)
         self._make: Any = None
 
     def run(self, connection: Any, dialect: Dialect, values: dict[str, Any] | Sequence[Values] | None) -> Any:
@@ -70,14 +70,14 @@ class Statement:
         if values is None or isinstance(values, dict):
             given: Values = values or {}
             names = tuple(given)
-            sql, arguments = self._forms.get(names) or self._form(dialect, names)
+            sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
             cursor = connection.execute(sql, arguments(given))
         else:
             rows: Sequence[Values] = values
             names = tuple(rows[0])
-            sql, arguments = self._forms.get(names) or self._form(dialect, names)
+            sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
             cursor = connection.executemany(sql, map(arguments, rows))
-        if cursor.description is None:
+        if self.table:
             return cursor
         if self._make is None:
             self._make = _row_maker([column[0] for column in cursor.description])
@@ -88,7 +88,8 @@ class Statement:
         compiled = self.element.compile(dialect=dialect, column_keys=keys)
         assert isinstance(compiled, SQLCompiler)
         names = tuple(compiled.positiontup or ())
-        form = self._forms[given] = str(compiled), _arguments(names, given, compiled.construct_params(_check=False))
+        form = str(compiled), _arguments(names, given, compiled.construct_params(_check=False))
+        self._forms[dialect.name][given] = form
         return form
 
 

@@ -120,6 +120,7 @@ queue = Table(
     Column("expires_at", Double),
     Column("last_run_at", Double),
     Column("lane", Integer, nullable=False, server_default="0"),
+    Column("server", Text),
     Index("ix_queue_lane_available_at", "lane", "available_at"),
 )
 effects = Table(
@@ -149,6 +150,7 @@ effects = Table(
     Column("lease_generation", BigInteger, nullable=False),
     Column("token_hash", Text),
     Column("expires_at", Double),
+    Column("server", Text),
     Index("ix_effects_provider_state_available_at", "provider", "state", "available_at"),
     Index("ix_effects_target_state", "target", "state"),
 )
@@ -182,7 +184,7 @@ allocations = Table(
     Index("ix_allocations_uid", "uid"),
     Index("ix_allocations_node", "node"),
     Index("ix_allocations_pool", "pool"),
-    Index("ix_allocations_timed", "node", sqlite_where=text(TIMED)),
+    Index("ix_allocations_timed", "node", sqlite_where=text(TIMED), postgresql_where=text(TIMED)),
 )
 node_scalars = Table(
     "node_scalars",
@@ -419,6 +421,7 @@ workflow_runs = Table(
     Column("completed_at", Double),
     Column("engine", Text),
     Column("forked_from", Text),
+    Column("server", Text),
     UniqueConstraint("uid", "request_key", "attempt"),
     Index("ix_workflow_runs_state", "state"),
 )
@@ -434,6 +437,32 @@ workflow_steps = Table(
     Column("error", Text),
     Column("started_at", Double, nullable=False),
     Column("ended_at", Double),
+)
+servers = Table(
+    "servers",
+    metadata,
+    Column("id", Text, primary_key=True),
+    Column("name", Text, nullable=False),
+    Column("address", Text, nullable=False),
+    Column("version", Text, nullable=False),
+    Column("started_at", Double, nullable=False),
+    Column("renewed_at", Double, nullable=False),
+    Column("position", BigInteger, nullable=False),
+    Column("lost_at", Double),
+)
+commits = Table(
+    "commits",
+    metadata,
+    Column("number", Integer, primary_key=True, autoincrement=False),
+    Column("server", Text, nullable=False),
+    Column("notes", Text, nullable=False),
+)
+streams = Table(
+    "streams",
+    metadata,
+    Column("node", Text, primary_key=True),
+    Column("server", Text),
+    Column("uptime", Double, nullable=False),
 )
 schema = metadata
 """All tables."""

@@ -20,6 +20,11 @@ from rmctl.store.errors import Failed, Full, ReadOnly, StoreError
 T = TypeVar("T")
 Follow = Callable[[Sequence[object]], None]
 Parameters = dict[str, Any] | Sequence[Mapping[str, Any]] | None
+DISK_FULL = "53100"
+UNAVAILABLE = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
+"""Codes and classes of PostgreSQL's errors after which the same transaction may succeed."""
+WITHOUT_CONNECTION = ("OperationalError", "ConnectionTimeout")
+"""Errors of its driver, which have no code."""
 
 
 class PinnedConnection:
@@ -29,9 +34,10 @@ class PinnedConnection:
     through `connection`: they find the transaction open.
     """
 
-    __slots__ = ("connection", "dialect", "driver", "errors")
+    __slots__ = ("connection", "dialect", "driver", "errors", "server")
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, server: str = "") -> None:
+        self.server = server
         self.connection = connection
         self.dialect = connection.dialect
         self.driver: Any = connection.connection.dbapi_connection
@@ -66,6 +72,9 @@ class PinnedConnection:
         self.driver.execute("ROLLBACK TO request")
         self.driver.execute("RELEASE request")
 
+    def close(self) -> None:
+        self.connection.close()
+
     def _reset_sqlalchemy(self) -> None:
         """SQLAlchemy begins a transaction of its own for each statement that ran through `connection`."""
         if self.connection.in_transaction():
@@ -73,7 +82,7 @@ class PinnedConnection:
 
 
 class TransactionLost(StoreError):
-    """SQLite gave up the whole transaction: nothing of it is stored."""
+    """The database gave up the whole transaction: nothing of it is stored."""
 
 
 class Tx:
@@ -122,6 +131,11 @@ class Tx:
         self.new_uuid = new_uuid or _no_uuid
         self.notes: list[object] = []
         self.corrupt_rows: dict[Ref, None] | None = None
+
+    @property
+    def server(self) -> str:
+        """The id of this server among those of a shared store; empty if it has the store to itself."""
+        return self._pinned.server
 
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         """Rows of a prepared statement, or the result of a SQLAlchemy statement."""
@@ -175,7 +189,7 @@ class Tx:
     def attempt(self, fn: Callable[[Tx], T]) -> T:
         """Run `fn` as a part of this transaction. If it raises, nothing of it is stored.
 
-        Raises TransactionLost if SQLite gave up the whole transaction.
+        Raises TransactionLost if the database gave up the whole transaction.
         """
         kept = self.kept
         part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, kept=kept)
@@ -214,10 +228,21 @@ def _no_uuid() -> str:
 
 
 def translate_error(error: BaseException) -> BaseException:
-    """An operational error of SQLite as the store's own: Full for a full disk, else Failed. Other errors stay."""
+    """An operational error of the database as the store's own: Full for a full disk, else Failed. Others stay."""
     cause = getattr(error, "orig", error)
-    if not isinstance(cause, sqlite3.OperationalError):
+    state = getattr(cause, "sqlstate", "")
+    if isinstance(cause, sqlite3.OperationalError):
+        found = Full() if "full" in str(cause) else Failed(str(cause))
+    elif state == DISK_FULL:
+        found = Full()
+    elif state.startswith(UNAVAILABLE) if state else type(cause).__name__ in WITHOUT_CONNECTION:
+        found = Failed(f"the database is not available: {describe_error(error)}")
+    else:
         return error
-    found = Full() if "full" in str(cause) else Failed(str(cause))
     found.__cause__ = error
     return found
+
+
+def describe_error(error: BaseException) -> str:
+    """The first line of the driver's message, without the statement."""
+    return " ".join(str(getattr(error, "orig", error)).partition("\n")[0].split())

@@ -87,7 +87,7 @@ class Batch:
 
 
 class LostByHook(TransactionLost):
-    """SQLite gave up the transaction while a hook ran."""
+    """The database gave up the transaction while a hook ran."""
 
 
 class CpuTurn:
@@ -218,7 +218,7 @@ class Writer:
                 batch.done.set()
 
     def _commit(self, requests: list[Request]) -> None:
-        """Commit requests together, or one by one if SQLite gives up their transaction.
+        """Commit requests together, or one by one if the database gives up their transaction.
 
         If a hook was the reason, they are committed without hooks.
         """
@@ -241,7 +241,7 @@ class Writer:
             self.failed_at = self._environment.monotonic()
 
     def _commit_together(self, requests: list[Request], *, hooks: bool = True) -> None:
-        """One transaction, then the listeners. Raises TransactionLost, with nothing stored, if SQLite gave it up."""
+        """One transaction, then the listeners. Raises TransactionLost, with nothing stored, if it was given up."""
         with self.publishing:
             with self._rolled_back_on_error():
                 with self.turn.acquire():
@@ -252,7 +252,7 @@ class Writer:
                     ran = self._run_hooks(notes) if done and hooks else []
                 if done:
                     self._before_commit(self._transaction())
-                    self._connection.commit()
+                    self._store(notes)
                 else:
                     self._roll_back()
             if not done:
@@ -264,14 +264,21 @@ class Writer:
         for hook, request in ran:
             hook.committed(request.result)
 
+    def _begin(self) -> None:
+        self._connection.begin(writing=True)
+        if self._followed:
+            self._reload_followers()
+
+    def _store(self, _notes: Sequence[object], /) -> None:
+        """Commit the transaction that has made these notes, durably."""
+        self._connection.commit()
+
     def _run_all(self, requests: list[Request], *, savepoints: bool) -> bool:
         """Run requests, and leave the transaction open. Without savepoints the first failure ends it: then False.
 
         Failures are rare, and a savepoint costs as much as a statement.
         """
-        self._connection.begin(writing=True)
-        if self._followed:
-            self._reload_followers()
+        self._begin()
         parts = []
         for request in requests:
             part = self._transaction()

@@ -19,9 +19,11 @@ from sqlalchemy.pool import NullPool
 
 from rmctl.resources.canonical_json import Document
 from rmctl.store.db import meta
+from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import Schema
 from rmctl.store.db.tables import changes
-from rmctl.store.db.transaction import PinnedConnection, Tx
+from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
+from rmctl.store.db.transfer import replace_rows
 from rmctl.store.errors import Corrupt, Full, Refused
 from rmctl.store.resource_rows import verified
 
@@ -131,6 +133,9 @@ def _count(tx: Tx, rows: TableClause) -> int:
 def copy(engine: Engine, path: Path) -> None:
     """Copy a database to one file without a log. Readers and the writer are not blocked. Raises Full, OSError."""
     with engine.connect() as connection:
+        if engine.name != "sqlite":
+            copy_rows(connection.execution_options(**READ), path)
+            return
         source: Any = connection.connection.dbapi_connection
         needed = _size(source)
         if shutil.disk_usage(path.parent).free < needed:
@@ -139,6 +144,27 @@ def copy(engine: Engine, path: Path) -> None:
         with closing(sqlite3.connect(path, isolation_level=None)) as target:
             source.backup(target)
             target.execute("PRAGMA journal_mode=DELETE")
+    sync(path)
+
+
+def copy_rows(source: Connection, path: Path) -> None:
+    """Write the snapshot of a database on PostgreSQL to a new SQLite file. Raises Failed, Refused, OSError."""
+    schema = Schema()
+    found = MigrationContext.configure(source).get_current_revision()
+    if found is None:
+        raise Refused("the database has no store of rmctl")
+    if found != schema.head:
+        raise Refused(f"the database has schema {found}, this program {schema.head}: use the rmctl of its servers")
+    path.touch(0o600, exist_ok=False)
+    try:
+        with open_engine(path).connect() as target:
+            schema.migrate(target)
+            replace_rows(source, target)
+            target.commit()
+    except DatabaseError as error:
+        raise translate_error(error) from None
+    with closing(sqlite3.connect(path)) as file:
+        file.execute("PRAGMA journal_mode=DELETE")
     sync(path)
 
 

@@ -36,7 +36,9 @@ class Finding(NamedTuple):
 
 
 def verify(tx: Tx) -> tuple[Finding, ...]:
-    """Everything that differs from what was written."""
+    """Everything that differs from what was written. PostgreSQL guards its own pages and references."""
+    if tx.connection.dialect.name != "sqlite":
+        return (*_rows(tx), *_log(tx))
     return (*_structure(tx), *_rows(tx), *_references(tx), *_log(tx))
 
 

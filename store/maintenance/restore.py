@@ -32,7 +32,7 @@ GENERATION_GAP = 1000
 
 @dataclass(frozen=True)
 class Restored:
-    """`aside` is the folder with the replaced database, None if there was none."""
+    """`aside` is where the replaced database is kept, None if there was none."""
 
     verified: Verified
     aside: Path | None
@@ -56,7 +56,7 @@ def restore(file: Path, folder: Path, *, by: str, now: float, replace: bool = Fa
             _record_backup(made, backups.record_of(verified, str(file.absolute()), now))
         if backups.verify(made).rows["resources"] != verified.rows["resources"]:
             raise Refused(f"the copy {made} differs from {file}: check the disk and try again")
-        aside = _move_aside(folder, now) if database.exists() else None
+        aside = move_aside(folder, now) if database.exists() else None
         made.replace(database)
         backups.sync(database)
     finally:
@@ -116,7 +116,7 @@ def _record_backup(made: Path, record: Document) -> None:
         connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (backups.NAME, canonical(record)))
 
 
-def _move_aside(folder: Path, now: float) -> Path:
+def move_aside(folder: Path, now: float) -> Path:
     """Keep the replaced database with its log in a folder of its own."""
     aside = folder / f"replaced-{int(now)}"
     aside.mkdir(mode=0o700)

@@ -88,7 +88,10 @@ _undo = update(table).where(table.c.uid == bindparam("b_uid"), table.c.undone_at
 _undo_newer = prepared(_undo.where(table.c.generation > bindparam("b_target")))
 _forget = prepared(delete(table).where(table.c.uid == bindparam("u")))
 _rename = prepared(update(table).where(table.c.uid == bindparam("b_uid")))
-_put_deleted = prepared(insert(deleted_table).prefix_with("OR REPLACE"))
+_deleted_row = insert(deleted_table)
+_put_deleted = prepared(
+    _deleted_row.on_conflict_do_update(index_elements=["kind", "project", "name"], set_=dict(_deleted_row.excluded))
+)
 _of_name = (
     deleted_table.c.kind == bindparam("k"),
     deleted_table.c.project == bindparam("p"),

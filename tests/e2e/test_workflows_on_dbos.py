@@ -148,7 +148,7 @@ def test_everything_in_the_file_is_json(house: House) -> None:
     house.host.engine.run(run_id)
     until(lambda: statuses(house)[run_id] == "SUCCESS")
     for column, place in (("output", "operation_outputs"), ("output", "workflow_output"), ("inputs", "workflow_input")):
-        rows = held(house, f"SELECT {column} FROM {place}")  # noqa: S608  names of this test
+        rows = held(house, f"SELECT {column} FROM {place}")
         assert rows
         assert all(json.loads(text) is not None for (text,) in rows)
     assert held(house, "SELECT DISTINCT serialization FROM workflow_status") == [("portable_json",)]

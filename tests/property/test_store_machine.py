@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
-from sqlalchemy import delete, select
+from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule, run_state_machine_as_test
+from sqlalchemy import Connection, delete, select
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
@@ -22,18 +22,17 @@ from rmctl.store.db import tables
 from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.tables import schema
-from rmctl.store.db.transaction import Tx
+from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict
 from rmctl.store.queue import LEASE_SECONDS, Claim
-from rmctl.store.store import Store
+from tests.support import postgres
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
 from tests.support.sampling import share
 
 CLOCK = Clocked()
-ENGINE = open_engine(None)
-prepare(ENGINE, CLOCK)
-STORE = Store(ENGINE, CLOCK)
+CONNECTIONS: list[Connection] = []
+"""That of the running test."""
 KEYS = st.sampled_from([Ref("pool", name) for name in "ab"])
 DOCUMENTS = st.sampled_from([a_pool(maxRestartsPerHour=number) for number in (1, 2)])
 FINALIZER = "test/kept"
@@ -41,15 +40,15 @@ FINALIZER = "test/kept"
 
 @contextmanager
 def transaction() -> Iterator[Tx]:
-    with STORE.transaction() as tx:
-        yield tx
+    with CONNECTIONS[-1].begin():
+        yield Tx(PinnedConnection(CONNECTIONS[-1]), CLOCK.now(), writable=True, new_uuid=CLOCK.uuid)
 
 
 def contents() -> list[list[tuple[Any, ...]]]:
     """Of every table that a pass over these keys could touch."""
     with transaction() as tx:
         touched = (tables.resources, tables.queue, tables.changes, tables.events, tables.labels)
-        return [[tuple(row) for row in tx.execute(select(table))] for table in touched]
+        return [[tuple(row) for row in tx.execute(select(table).order_by(*table.primary_key))] for table in touched]
 
 
 @dataclass
@@ -253,7 +252,12 @@ class QueueAndResources(RuleBasedStateMachine):
         assert {ref: document for ref, document in view.items() if document is not None} == table
 
 
-TestQueueAndResources = pytest.mark.req("T16", "T17", "T19", "T21", "T22")(QueueAndResources.TestCase)
-TestQueueAndResources.settings = settings(
-    max_examples=share(150), stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-)
+@pytest.mark.req("T16", "T17", "T19", "T21", "T22")
+@pytest.mark.parametrize(("database", "examples"), [("sqlite", 150), ("postgres", 30)])
+def test_queue_and_resources(database: str, examples: int) -> None:
+    engine = open_engine(None) if database == "sqlite" else postgres.open_engine(postgres.emptied())
+    prepare(engine, CLOCK)
+    limits = settings(max_examples=share(examples), stateful_step_count=40, suppress_health_check=list(HealthCheck))
+    with engine.connect() as connection:
+        CONNECTIONS[:] = [connection]
+        run_state_machine_as_test(QueueAndResources, settings=limits)

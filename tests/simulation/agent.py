@@ -152,9 +152,9 @@ class SimAgent:
             settling = scheduler.monotonic + SETTLING_SECONDS
             while self._open and scheduler.monotonic < settling:
                 scheduler.sleep(0.2)
-            if self.link.open and self.world.server is not None:
-                self.session = Session(self.link, self, self.world.server)
-                self.world.server.accept(self.session)
+            if self.link.open and (server := self.world.pick_server()) is not None:
+                self.session = Session(self.link, self, server)
+                server.accept(self.session)
                 if self._converse(self.session):
                     pause = 0.5
                 self.session.leave_up()
@@ -176,6 +176,7 @@ class SimAgent:
             credential=self.credential,
             join_token=self.token,
             report_seq=self._last,
+            uptime=1 + self.world.scheduler.monotonic,
         )
 
     def _converse(self, session: Session) -> bool:

@@ -38,6 +38,10 @@ class Faults:
             for number in range(times):
                 self._world.run_fault(f"{kind}-{number}", lambda strike=strike: self._strike_once(strike))
         self._scheduler.stall = self._stall if self._world.rates.stalls else lambda _task: 0.0
+        if self._world.cluster is not None:
+            self._scheduler.stall = self._world.cluster.seconds_hung
+            for number in range(int(self._world.profile.hangs + self._random.random())):
+                self._world.run_fault(f"hangs-{number}", lambda: self._strike_once(self._hang))
 
     def _strike_once(self, strike: Callable[[], None]) -> None:
         self._scheduler.sleep(self._random.random() * self._world.profile.span_seconds)
@@ -49,22 +53,30 @@ class Faults:
 
     def _kill(self) -> None:
         """kill -9 the server, wherever its tasks are."""
-        server = self._world.server
+        server = self._world.pick_server()
         if server is not None and not self._world.healing:
             self._world.down(server)
             self._rest([0.0, 1.0, 20.0, 60.0])
             self._world.boot()
 
     def _stop(self) -> None:
-        server = self._world.server
+        server = self._world.pick_server()
         if server is None or self._world.healing:
             return
-        self._world.server = None
+        self._world.withdraw(server)
         task = server.environment.spawn("stop", server.stop)
         task.join(60.0)
         self._world.down(server)
         self._rest([0.0, 3.0])
         self._world.boot()
+
+    def _hang(self) -> None:
+        server, seconds = self._world.pick_server(), self._random.choice([3.0, 12.0, 30.0, 60.0])
+        if server is not None and self._world.cluster is not None:
+            self._world.counts["hangs"] += 1
+            self._world.cluster.hang(server, seconds)
+            self._world.disturb(seconds)
+            self._scheduler.sleep(seconds)
 
     def _cut(self) -> None:
         nodes = self._world.nodes

@@ -43,9 +43,16 @@ class FinalChecks:
         self._asleep_since: dict[tuple[str, float], float] = {}
         """Since when jobs sleep although they could be placed, by uid and the instant of their next pass."""
 
+    def _informed_server(self) -> SimServer | None:
+        """One that has read every commit."""
+        server = self._world.server
+        if server is not None and self._world.cluster is not None:
+            server.store.writer.catch_up()
+        return server
+
     def problems(self) -> list[str]:
         """Why the fleet is not settled; empty once it is."""
-        server = self._world.server
+        server = self._informed_server()
         if server is None or server.manager is None:
             return ["there is no server"]
         with self._world.committed() as tx:
@@ -53,7 +60,7 @@ class FinalChecks:
 
     def check_in_calm(self) -> None:
         """Between faults: every node has a pass ahead of it, and the fleet view equals the store."""
-        server = self._world.server
+        server = self._informed_server()
         if server is None or server.manager is None:
             return
         with self._world.committed() as tx:
@@ -69,7 +76,7 @@ class FinalChecks:
 
     def check_waiting_jobs(self) -> None:
         """No job may sleep while there is capacity for it."""
-        server = self._world.server
+        server = self._informed_server()
         asleep = [job for job in self._world.watcher.jobs.values() if job.status.phase == "pending"]
         if server is None or server.manager is None or not asleep:
             self._asleep_since = {}

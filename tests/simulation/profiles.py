@@ -76,6 +76,9 @@ class Profile:
     """Prefixes of the names of threads that may be suspended."""
     stall_seconds: tuple[float, ...] = (0.5, 3.0, 30.0, 130.0, 150.0)
     file: bool = False
+    servers: int = 1
+    hangs: float = 0.0
+    """How often one of several servers hangs in a run."""
     drift: float = 0.02
     span_seconds: float = 120.0
     """Faults begin at some instant within this time."""
@@ -261,6 +264,15 @@ PROFILES = {
             **{**SMALL, "copies": 0.8, "pool": {**SMALL["pool"], "disruption": {"maxMoving": 3}}},
             rented=0.6,
             stall_seconds=(0.1, 0.5, 3.0),
+        ),
+        Profile(
+            "servers",
+            Rates(kills=3, stops=1, cuts=1, agent_kills=2, reboots=1, crashes=3, torn=0.3, slow=0.1, refusals=0.05),
+            operations={**OPERATIONS, "migrate": 2.0},
+            servers=3,
+            hangs=1.5,
+            sizes=(1, 2, 4),
+            span_seconds=60.0,
         ),
         Profile(
             "cloud",

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.reports import AgentFacts, Welcomed
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.manager import Manager
+from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
 from rmctl.resources.records.effect import Answer
+from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import StoreError
 from rmctl.store.specs import texts
 from tests.simulation.agent import HEARTBEAT_SECONDS
@@ -54,7 +58,14 @@ class SimServer:
     def __init__(self, world: World, life: int) -> None:
         self.world = world
         self.environment = Simulated(world.scheduler, f"server{life}")
-        self.store = world.disk.store(self.environment)
+        self.callers: list[SimSignal] = []
+        self.membership: Membership | None = None
+        if world.cluster is None:
+            self.store = world.disk.store(self.environment)
+        else:
+            self.store = world.cluster.connect(self)
+            own = Server(self.store.server, self.environment.name, "", "", self.environment.now())
+            self.membership = Membership(self.store, self.environment, own)
         self.connections = Connections(lambda: Promised(self.environment.signal()))
         self.manager: Manager | None = None
         self.booted_at = world.scheduler.monotonic
@@ -81,12 +92,19 @@ class SimServer:
             together=2,
             gather_seconds=GATHER_SECONDS * (self.world.seed % 2),
             scheduling=self.world.machines.scheduling,
+            membership=self.membership,
         )
         self.facts = AgentFacts(self.store, machine_token=join_token)
-        self.store.subscribe(self.world.watcher.follow)
+        if self.world.cluster is None:
+            self.store.subscribe(self.world.watcher.follow)
+        else:
+            resync = partial(self.connections.close, "effects were resumed")
+            self.store.subscribe(partial(follow_servers, self.store.server, self.connections, resync))
         self.manager.start()
         self.audit.start()
         self.world.server = self
+        if self.world.cluster is not None:
+            self.world.cluster.servers.append(self)
 
     def stop(self) -> None:
         """Stop in the same order as the real server. Runs as a task of the process."""
@@ -94,6 +112,8 @@ class SimServer:
         self.connections.close("the server stops")
         self.audit.stop()
         self.manager.stop()
+        if self.membership is not None:
+            self.membership.stop()
         self.store.writer.stop()
 
     def accept(self, session: Session) -> None:
@@ -112,9 +132,9 @@ class SimServer:
             reply.set()
 
         self.environment.spawn("call", serve)
-        self.world.callers.append(reply)
+        self.callers.append(reply)
         reply.wait(seconds)
-        self.world.callers.remove(reply)
+        self.callers.remove(reply)
         return answer[0] if answer else LOST
 
     def _serve(self, session: Session) -> None:
@@ -127,7 +147,7 @@ class SimServer:
         turn = self._turns.setdefault(name, Turn(self.world.scheduler))
         try:
             with turn:
-                if session.up.closed:
+                if session.up.closed and self.membership is None:  # one of several may read an outdated Hello
                     return
                 welcome = self.facts.hello(self._sane(hello))
                 if not isinstance(welcome, Welcomed):

@@ -72,7 +72,7 @@ class Client:
     def _write(self, work: Callable[[Tx], Any]) -> Any:
         while self._world.server is None:
             self._world.scheduler.sleep(0.5)
-        server = self._world.server
+        server = self._world.pick_server()
         self._world.counts["writes"] += 1
         return server.call(lambda: server.store.write(work), ANSWER_SECONDS)
 

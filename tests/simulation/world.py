@@ -12,8 +12,10 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
+from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.transaction import Tx
 from tests.simulation.agent import SimAgent
+from tests.simulation.cluster import Cluster
 from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
 from tests.simulation.faults import Faults
@@ -22,7 +24,7 @@ from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
 from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.rented import Rented
-from tests.simulation.scheduler import Scheduler, SimSignal
+from tests.simulation.scheduler import Scheduler
 from tests.simulation.server import SimServer
 from tests.simulation.watcher import Watcher
 from tests.simulation.workload import Client
@@ -48,8 +50,8 @@ class World:
         self.counts: Counter[str] = Counter()
         self.broken: list[str] = []
         self.server: SimServer | None = None
+        self.cluster = Cluster(self) if self.profile.servers > 1 else None
         self.healing = False
-        self.callers: list[SimSignal] = []
         self.answered: set[str] = set()
         """Messages of alerts whose delivery the server may know of."""
         self.nodes: list[SimAgent] = []
@@ -71,7 +73,8 @@ class World:
     def run(self) -> None:
         try:
             self._prepare()
-            self.boot()
+            for _ in range(self.profile.servers):
+                self.boot()
             self.run_fault("client", self.client.run)
             Faults(self).begin()
             self.machines.begin()
@@ -163,15 +166,25 @@ class World:
             return
         SimServer(self, next(self._lives))
 
+    def pick_server(self) -> SimServer | None:
+        """Any one that runs."""
+        return self.random.choice(self.cluster.servers) if self.cluster and self.cluster.servers else self.server
+
+    def withdraw(self, server: SimServer) -> None:
+        """Nobody connects to this server any more."""
+        self.server = self.cluster.remove(server) if self.cluster else None
+        if self.cluster:
+            self.disturb(2 * LEASE_SECONDS)
+
     def down(self, server: SimServer) -> None:
         """Kill a server process, with its end of every stream."""
         self.scheduler.kill(server.environment)
-        self.server = None
+        self.withdraw(server)
         self.counts["kills"] += 1
         for node in self.nodes:
             if node.session is not None and node.session.server is server:
                 node.session.leave_down()
-        for reply in self.callers:
+        for reply in server.callers:
             reply.set()
         for problem in self.final_checks.spec_problems():
             self.fail(problem)

@@ -18,7 +18,7 @@ from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, queue, resources
-from rmctl.store.store import Store
+from tests.support.stores import open_store
 from tests.support.waiting import until
 
 HEAD = """
@@ -62,7 +62,7 @@ class House:
         self.workflows.mkdir(parents=True, exist_ok=True)
         self.files.mkdir(parents=True, exist_ok=True)
         self.environment = Threads()
-        self.store = Store.open(folder / "data", self.environment, synchronous="OFF")
+        self.store = open_store(folder / "data", self.environment)
         self.host = DefinitionHost(
             self.store,
             self.environment,

@@ -24,6 +24,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_pool
+from tests.support.stores import open_store
 
 API = "/apis/rmctl/v1"
 TOKEN = "a-token-of-the-tests"
@@ -77,7 +78,7 @@ def serving(**services: Any) -> Iterator[Served]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         folder = Path(name)
         environment = Threads()
-        store = Store.open(folder / "data", environment, synchronous="OFF")
+        store = open_store(folder / "data", environment)
         stopped = threading.Event()
         app = build(
             Services(

@@ -23,9 +23,9 @@ from rmctl.resources.records.event import CHRONICLE
 from rmctl.store import events, queue, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.errors import InsufficientCapacity
-from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.stores import open_store
 
 LABELS = {"rmctl/cap.devices.limits": "1"}
 START = 1_000_000.0
@@ -52,7 +52,7 @@ class ReservationWorld:
     def __init__(self, folder: Path, scheduling: Scheduling = PLAIN, **nodes: int) -> None:
         """`nodes` are names with their number of GPUs."""
         self.clock = Clocked(START)
-        self.store = Store.open(folder, self.clock, synchronous="OFF")
+        self.store = open_store(folder, self.clock)
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
         for name, count in nodes.items():
             self.node(name, count)

@@ -22,6 +22,6 @@ def tables(folder: Path, *, but: frozenset[str] = frozenset()) -> dict[str, str]
 
 def _digest(connection: sqlite3.Connection, table: str) -> str:
     """Without the note that the daily sweep leaves a minute after the start, whoever is in the middle of what."""
-    found = connection.execute(f'SELECT * FROM "{table}"')  # noqa: S608 - named by SQLite itself
+    found = connection.execute(f'SELECT * FROM "{table}"')
     rows = sorted(repr(row) for row in found if table != "meta" or row[0] != SWEPT)
     return f"{len(rows)} rows {hashlib.sha256(chr(0).join(rows).encode()).hexdigest()[:16]}"

@@ -15,6 +15,7 @@ from rmctl.api.http.kubernetes import discovery
 from rmctl.api.http.openapi import core_kinds
 from rmctl.api.http.openapi import v2 as openapi_v2
 from rmctl.api.http.openapi import v3 as openapi
+from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Services
@@ -53,6 +54,7 @@ class ServerRoutes:
             *(Route(path, _static_route(document), methods=["GET"]) for path, document in fixed.items()),
             *(Route(path, self._openapi_route(build), methods=["GET"]) for path, build in OPENAPI.items()),
             Route(f"{ROOT}/server", self.status, methods=["GET"]),
+            Route(f"{ROOT}/server/members", self.list_members, methods=["GET"]),
             Route(f"{ROOT}/server/authority", self.show_authority, methods=["GET"]),
             Route(f"{ROOT}/server/stop", self.stop, methods=["POST"]),
         ]
@@ -69,7 +71,18 @@ class ServerRoutes:
         return PlainTextResponse("ok")
 
     async def show_readiness(self, _request: Request) -> Response:
-        return PlainTextResponse("ok") if self._services.ready() else PlainTextResponse("not ready", 503)
+        """A server that cannot reach its shared database is not ready."""
+        ready = self._services.ready()
+        if ready and self._services.store.server:
+            try:
+                await self._threads.read(changes.head)
+            except Failed:
+                ready = False
+        return PlainTextResponse("ok") if ready else PlainTextResponse("not ready", 503)
+
+    async def list_members(self, _request: Request) -> Response:
+        items = await self._threads.read(lambda tx: member_documents(tx, self._services.server))
+        return messages.json_response({"kind": "MemberList", "apiVersion": "rmctl/v1", "items": items})
 
     async def status(self, _request: Request) -> Response:
         server = self._services.server
@@ -90,6 +103,7 @@ class ServerRoutes:
                 "version": server.version,
                 "pid": server.pid,
                 "data": server.data,
+                **({"store": self._services.store.address} if self._services.store.server else {}),
                 "startedAt": rfc3339(server.started_at),
                 "ready": self._services.ready(),
                 "listeners": list(server.listeners),

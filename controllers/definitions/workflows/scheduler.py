@@ -117,8 +117,10 @@ class RunScheduler:
                 return
             outcome = self._execute(run)
             log.info("workflow", run=run_id, workflow=run.workflow, epoch=run.epoch, outcome=outcome)
-        except Failed:  # the server stops
+        except Failed as failed:  # the server stops, or the database cannot be read now
             log.warning("workflow left", run=run_id)
+            self._again.add(run_id)
+            self._patience.rest(failed)
         except Exception:
             self._again.add(run_id)
             raise
@@ -179,5 +181,9 @@ class RunScheduler:
 
     def _complete(self, run: RunRecord, state: Any, *, result: Any = None, error: str | None = None) -> str:
         said = Completion(run.uid, run.key, run.run_id, run.attempt, state, result, error)
-        ignored = self._patience.write(partial(workflow_runs.complete, said=said))
+        ignored = self._patience.write(
+            lambda tx: (
+                "another server runs it" if workflow_runs.has_moved(tx, run) else workflow_runs.complete(tx, said)
+            )
+        )
         return f"{state}, ignored: {ignored}" if ignored else str(state)

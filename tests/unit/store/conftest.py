@@ -1,4 +1,4 @@
-"""A store in a temporary folder, with a clock that tests set."""
+"""A store with a clock that tests set: each test that uses it runs on SQLite and on PostgreSQL."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.store.store import Store
+from tests.support import postgres
 from tests.support.fake_environment import Clocked
 
 
@@ -16,8 +17,11 @@ def clock() -> Clocked:
     return Clocked()
 
 
-@pytest.fixture
-def store(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
-    opened = Store.open(tmp_path / "data", clock)
+@pytest.fixture(params=["sqlite", "postgres"])
+def store(request: pytest.FixtureRequest, tmp_path: Path, clock: Clocked) -> Iterator[Store]:
+    if request.param == "sqlite":
+        opened = Store.open(tmp_path / "data", clock)
+    else:
+        opened = postgres.open_store(postgres.emptied(), tmp_path / "data", clock)
     yield opened
     opened.close()

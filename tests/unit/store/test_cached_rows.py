@@ -18,6 +18,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_job_spec, a_pool
 from tests.support.cached_rows import stale_rows
+from tests.support.stores import only_sqlite
 
 BUNDLE, JOB = Ref("bundle", "b", "default"), Ref("job", "b.primary.web", "default")
 
@@ -114,6 +115,7 @@ def test_kept_rows_equal_the_stored_ones_after_each_change(store: Store) -> None
         assert (number, _stale(store)) == (number, [])
 
 
+@only_sqlite
 def test_a_job_at_work_is_read_without_queries(store: Store) -> None:
     store.write(_create)
     store.write(_read_all)

@@ -15,6 +15,7 @@ from rmctl.store.queue import hashed
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.stores import only_sqlite
 
 START = Effect("StartJob", "start/1/1", "agents", {"command": ["sleep"]}, target="node-a")
 
@@ -161,6 +162,7 @@ def test_an_error_text_is_bounded(store: Store, owner: Resource, clock: Clocked)
     assert (len(stored.error), stored.error[-1]) == (8193, "…")
 
 
+@only_sqlite
 def test_an_effect_is_claimed_without_statements_that_older_releases_of_sqlite_lack(
     store: Store, owner: Resource, clock: Clocked
 ) -> None:

@@ -14,6 +14,7 @@ from rmctl.store.db.tables import resources as rows
 from rmctl.store.maintenance import integrity
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
+from tests.support.stores import only_sqlite
 
 
 @pytest.fixture
@@ -49,6 +50,7 @@ def test_a_compacted_log_has_no_findings(whole: Store) -> None:
     assert found(whole) == []
 
 
+@only_sqlite
 def test_a_missing_reference_is_found(whole: Store) -> None:
     def orphan(tx: Any) -> None:
         tx.write(text("PRAGMA defer_foreign_keys=ON"))

@@ -31,6 +31,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.stores import only_sqlite
 
 REASONS = ("cordoned", "unreachable", "dedicated=acme", "dedicated=zen", "not ready")
 TENANTS = (None, "acme", "zen", "other")
@@ -170,11 +171,13 @@ def tables(lines: list[str]) -> list[str]:
 
 
 @pytest.mark.req("P47")
+@only_sqlite
 def test_without_labels_the_label_table_is_not_read(store: Store) -> None:
     assert "labels" not in tables(statements(store, lambda tx: ledger.reserve(tx, an_allocation())))
 
 
 @pytest.mark.req("P114", "P127", "P129")
+@only_sqlite
 def test_tables_are_touched_in_one_order(store: Store) -> None:
     """Node, labels, devices, bookings, amounts, ports, the allocation, the rollup; a release keeps to it."""
     store.write(lambda tx: device_bookings.set_devices(tx, "n", (Device("gpu-0", "gpu"),)))
@@ -187,6 +190,7 @@ def test_tables_are_touched_in_one_order(store: Store) -> None:
 
 
 @pytest.mark.req("P113", "P115")
+@only_sqlite
 def test_the_first_refusal_ends_the_checks(store: Store) -> None:
     store.write(lambda tx: ledger.block(tx, "n", "cordoned"))
     lines = statements(store, lambda tx: ledger.reserve(tx, an_allocation()))

@@ -13,6 +13,7 @@ from rmctl.store.db.tables import queue as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
+from tests.support.stores import only_sqlite
 
 LONG, SHORT = 100_000, 1_000
 
@@ -68,6 +69,7 @@ def test_a_key_that_has_waited_longer_than_a_head_start_comes_first(store: Store
 
 
 @pytest.mark.req("T26")
+@only_sqlite
 def test_due_keys_come_from_an_index_without_a_scan_or_a_sort(store: Store) -> None:
     with store.read() as tx:
         due, next_due, urgent = (_explain(tx, statement) for statement in (queue._due, queue._next_due, queue._urgent))

@@ -17,6 +17,7 @@ from rmctl.store.maintenance import capacity_audit
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.stores import only_sqlite
 
 NOW = 1_000_000.0
 
@@ -137,10 +138,11 @@ def test_extending_a_reservation_extends_its_jobs_if_it_covers_them(store: Store
     promised(store)
 
 
+@only_sqlite
 def test_the_look_at_what_is_held_for_a_time_reads_no_other_claim(store: Store) -> None:
     with store.read() as tx:
         lines = tx.connection.exec_driver_sql(
-            f"EXPLAIN QUERY PLAN SELECT uid FROM allocations WHERE node = 'n' AND ({TIMED})"  # noqa: S608
+            f"EXPLAIN QUERY PLAN SELECT uid FROM allocations WHERE node = 'n' AND ({TIMED})"
         ).all()
     assert "ix_allocations_timed" in str(lines)
 

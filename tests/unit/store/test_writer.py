@@ -15,6 +15,7 @@ from rmctl.store.errors import Full, WriteInsideWrite
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.stores import only_sqlite
 
 PUT = text("INSERT INTO meta VALUES (:name, '1')")
 
@@ -108,6 +109,7 @@ def test_other_writes_run_again_after_sqlite_gave_up_their_transaction(store: St
 
 
 @pytest.mark.req("B113")
+@only_sqlite
 def test_writes_fail_on_a_full_disk_and_succeed_once_there_is_space(store: Store) -> None:
     pages = store.write(lambda tx: tx.execute(text("PRAGMA page_count")).scalar_one())
     connection = store.writer._connection.driver
@@ -133,18 +135,18 @@ def test_listeners_get_notes_of_committed_writes_before_the_caller_returns(store
 
     def noted(tx):
         tx.write(PUT, {"name": "a"})
-        tx.notify(KeyDue(None, 1.0))
+        tx.notify(KeyDue(Ref("pool", "p"), 1.0))
         return list(received)
 
     def failing(tx):
-        tx.notify(KeyDue(None, 2.0))
+        tx.notify(KeyDue(Ref("pool", "p"), 2.0))
         raise RuntimeError
 
     assert store.write(noted) == []
-    assert received == [KeyDue(None, 1.0)]
+    assert received == [KeyDue(Ref("pool", "p"), 1.0)]
     with pytest.raises(RuntimeError):
         store.write(failing)
-    assert received == [KeyDue(None, 1.0)]
+    assert received == [KeyDue(Ref("pool", "p"), 1.0)]
 
 
 def test_a_caller_commits_its_own_write_if_no_other_is_in_progress(store: Store) -> None:
@@ -200,7 +202,7 @@ class CountingHook:
 
 def noted(name: str):
     def fn(tx):
-        tx.notify(KeyDue(None, 1.0))
+        tx.notify(KeyDue(Ref("pool", "p"), 1.0))
         return put(name)(tx)
 
     return fn

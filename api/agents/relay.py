@@ -1,0 +1,96 @@
+"""Passes `exec` and reads of output on to the server that has the stream of the node, once and never further."""
+
+from __future__ import annotations
+
+import hmac
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+import anyio
+import grpc
+from anyio import to_thread
+from grpc import aio
+from pydantic import BaseModel, ConfigDict
+
+from rmctl.api.agents.service import MESSAGE_BYTES
+from rmctl.api.certificate_authority import SERVER_NAME
+from rmctl.api.listeners import listener
+from rmctl.controllers.providers.agent_commands import Command, ExecJob, ReadOutput
+from rmctl.controllers.providers.agents import Connections
+from rmctl.resources.records.effect import Answer, Unknown
+from rmctl.store.cluster import servers, streams
+from rmctl.store.store import Store
+
+SERVICE = "rmctl.server.v1.Servers"
+MARGIN_SECONDS = 2.0
+AT_ONCE = 64
+OPTIONS = (
+    ("grpc.max_receive_message_length", MESSAGE_BYTES),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_http_proxy", 0),
+)
+
+
+class Order(BaseModel):
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+    node: str
+    command: ExecJob | ReadOutput
+    seconds: float
+
+
+class Reply(BaseModel):
+    answer: Answer
+
+
+class Relay:
+    """Both ends of the call. Servers know each other by `token`, and over TLS also by the certificate `ca`."""
+
+    def __init__(self, store: Store, connections: Connections, token: str, ca: bytes | None) -> None:
+        self._store = store
+        self._connections = connections
+        self._token = token
+        self._ca = ca
+        self._limiter = anyio.CapacityLimiter(AT_ONCE)
+
+    def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
+        """For the listeners of agents."""
+        return grpc.method_handlers_generic_handler(SERVICE, {"Send": grpc.unary_unary_rpc_method_handler(self._serve)})
+
+    def send(self, node: str, command: Command, seconds: float) -> Answer:
+        """Like `Connections.send`, for a node of any server."""
+        with self._store.read() as tx:
+            owner = streams.find_server(tx, node)
+            other = next((one for one in servers.list_live(tx) if one.id == owner != tx.server and one.address), None)
+        if other is None:
+            return self._connections.send(node, command, seconds=seconds)
+        assert isinstance(command, ExecJob | ReadOutput), "effects are claimed by the server of their node"
+        order = Order(node=node, command=command, seconds=seconds).model_dump_json().encode()
+        try:
+            with self._dial(other.address) as channel:
+                call: Any = channel.unary_unary(f"/{SERVICE}/Send", None, None)
+                reply = call(order, timeout=seconds + MARGIN_SECONDS, metadata=(("token", self._token),))
+        except grpc.RpcError as error:
+            reason = error.code().name.lower().replace("_", " ")
+            return Unknown(
+                f"{node} is connected to server {other.name}, and the call to {other.address} failed: {reason}"
+            )
+        return Reply.model_validate_json(reply).answer
+
+    def _dial(self, address: str) -> grpc.Channel:
+        if address.startswith("unix:"):
+            return grpc.insecure_channel(f"unix:{quote(address.removeprefix('unix:'))}", OPTIONS)
+        other = listener(address)
+        if not other.tls:
+            return grpc.insecure_channel(other.address, OPTIONS)
+        options = (*OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
+        return grpc.secure_channel(other.address, grpc.ssl_channel_credentials(self._ca), options)
+
+    async def _serve(self, request: bytes, context: aio.ServicerContext[bytes, bytes]) -> bytes:
+        metadata: Any = context.invocation_metadata()
+        if not hmac.compare_digest(str(dict(metadata).get("token")).encode(), self._token.encode()):
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "only servers of the same database may call this")
+        order = Order.model_validate_json(request)
+        send = partial(self._connections.send, order.node, order.command, seconds=order.seconds)
+        return Reply(answer=await to_thread.run_sync(send, limiter=self._limiter)).model_dump_json().encode()

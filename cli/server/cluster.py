@@ -1,0 +1,70 @@
+"""The parts that a server has only if its store is on PostgreSQL, where it is one of several."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from rmctl.api.agents.relay import Relay
+from rmctl.api.certificate_authority import Authority
+from rmctl.api.listeners import Listener
+from rmctl.cli.server.settings import ServerSettings
+from rmctl.cli.server.sockets import ANYWHERE
+from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.runtime.membership import Membership
+from rmctl.resources.version import VERSION
+from rmctl.store.auth.sealed_secrets import SealedSecrets
+from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.servers import Server
+from rmctl.store.errors import OutOfStep
+from rmctl.store.postgres.store import PostgresStore
+
+
+class DatabaseTime(Threads):
+    """The production environment, with the clock of the database."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.clock = DatabaseClock(time.monotonic, time.time())
+
+    def now(self) -> float:
+        return self.clock.now()
+
+
+class Cluster:
+    """Opens the store. Raises Refused."""
+
+    def __init__(self, settings: ServerSettings, stop: Callable[[], None]) -> None:
+        """`stop` is called, in any thread, if the server cannot go on; `failure` then says why."""
+        folder = settings.folder.absolute()
+        self._settings = settings
+        self._stop = stop
+        self.failure: OutOfStep | None = None
+        self.environment = DatabaseTime()
+        self.store = PostgresStore.connect(settings.store, folder, self.environment, self.environment.clock)
+        self.store.on_out_of_step = self._fail
+        self.secrets = SealedSecrets(self.store, folder / "secrets", self.environment.token)
+        self.store.write(self.secrets.join)
+        server = Server(self.store.server, settings.name or socket.gethostname(), "", VERSION, self.environment.now())
+        self.membership = Membership(self.store, self.environment, server)
+
+    def relay(self, connections: Connections, authority: Authority | None) -> Relay:
+        return Relay(self.store, connections, self.secrets.derive("\0relay"), authority.pem if authority else None)
+
+    def advertise(self, listeners: Sequence[Listener], local: Path) -> None:
+        """Tell the other servers where this one listens for agents."""
+        address = f"unix:{local}"
+        if listeners:
+            first = max(listeners, key=lambda one: one.tls)
+            first = first._replace(host=socket.gethostname()) if first.host in ANYWHERE else first
+            address = f"tls://{first.address}" if first.tls else first.address
+        self.membership.server = replace(self.membership.server, address=self._settings.peer_address or address)
+        self.membership.renew()
+
+    def _fail(self, error: OutOfStep) -> None:
+        self.failure = error
+        self._stop()

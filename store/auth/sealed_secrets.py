@@ -1,0 +1,105 @@
+"""Secrets of servers that share a database: it has the values encrypted, and only the servers have the key."""
+
+from __future__ import annotations
+
+import hashlib
+from base64 import b64decode, b64encode
+from collections.abc import Callable
+from pathlib import Path
+
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from rmctl.store.auth import secrets
+from rmctl.store.auth.secrets import SEALING_KEY, SecretFiles
+from rmctl.store.cluster import servers
+from rmctl.store.db import meta
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Refused
+from rmctl.store.store import Store
+
+NONCE_BYTES = 12
+
+
+class SealedSecrets(SecretFiles):
+    """Values are stored under the id of their key, so that a server with a wrong key can destroy none."""
+
+    def __init__(self, store: Store, folder: Path, token: Callable[[], str]) -> None:
+        super().__init__(folder, token)
+        self._store = store
+
+    def join(self, tx: Tx) -> None:
+        """Check the key of this server, and seal the values that it had in files. Raises Refused."""
+        path, known = self._folder / "key", meta.find(tx, SEALING_KEY)
+        if known is not None and not path.exists():
+            raise Refused(f"{path} is missing: copy it from another server of this database")
+        others = [one for one in servers.list_live(tx) if not one.is_overdue(tx.now)]
+        if known not in (None, self._key_id()) and others:
+            raise Refused(f"{path} differs from the key of server {others[0].name}: copy that file")
+        meta.put(tx, SEALING_KEY, self._key_id())
+        for one in secrets.list_all(tx):
+            value = super().value(one.project, one.name, one.key)
+            if value is not None and self.digest(value) == one.digest:
+                self._seal(tx, self._entry(one.project, one.name, one.key), value)
+
+    def move_to_files(self) -> None:
+        """For a backup from PostgreSQL that was restored into a data folder. Does nothing without the right key."""
+        with self._store.read() as tx:
+            if meta.find(tx, SEALING_KEY) != self._key_id():
+                return
+            for one in secrets.list_all(tx):
+                value = self._unseal(tx, self._entry(one.project, one.name, one.key))
+                if value is not None:
+                    super().put(one.project, one.name, one.key, value)
+        self._store.write(lambda tx: (self._remove_all(tx, self._entry("")), meta.remove(tx, SEALING_KEY)))
+
+    def value(self, project: str, name: str, key: str) -> str | None:
+        with self._store.read() as tx:
+            return self._unseal(tx, self._entry(project, name, key))
+
+    def keys(self, project: str, name: str) -> tuple[str, ...]:
+        prefix = self._entry(project, name, "")
+        with self._store.read() as tx:
+            return tuple(entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix))
+
+    def put(self, project: str, name: str, key: str, value: str) -> str:
+        self._store.write(lambda tx: self._seal(tx, self._entry(project, name, key), value))
+        return self.digest(value)
+
+    def remove(self, project: str, name: str, key: str | None = None) -> None:
+        entry = self._entry(project, name, key or "")
+        self._store.write(lambda tx: meta.remove(tx, entry) if key else self._remove_all(tx, entry))
+        super().remove(project, name, key)
+
+    def share(self, name: str, own: str) -> str:
+        """A secret of the servers themselves: the one that the first of them has offered."""
+
+        def agree(tx: Tx) -> str:
+            first = self._unseal(tx, self._entry(name))
+            if first is None:
+                self._seal(tx, self._entry(name), own)
+            return first or own
+
+        return self._store.write(agree)
+
+    def _key_id(self) -> str:
+        return self.digest("\0key id")  # no value has a null character, so no digest of a value is this one
+
+    def _entry(self, *path: str) -> str:
+        return "/".join(("sealed", self._key_id(), *path))
+
+    def _cipher(self) -> AESGCM:
+        return AESGCM(bytes.fromhex(self.derive("\0sealing")))
+
+    def _seal(self, tx: Tx, entry: str, value: str) -> None:
+        nonce = hashlib.sha256(self._token().encode()).digest()[:NONCE_BYTES]
+        meta.put(tx, entry, b64encode(nonce + self._cipher().encrypt(nonce, value.encode(), entry.encode())).decode())
+
+    def _unseal(self, tx: Tx, entry: str) -> str | None:
+        text = meta.find(tx, entry)
+        if text is None:
+            return None
+        data = b64decode(text)
+        return self._cipher().decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], entry.encode()).decode()
+
+    def _remove_all(self, tx: Tx, prefix: str) -> int:
+        return sum(meta.remove(tx, entry) for entry in meta.list_by_prefix(tx, prefix))

@@ -1,0 +1,58 @@
+"""The log of commits with their notes, from which each server learns what the others have written."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sqlalchemy import bindparam, case, delete, func, insert, select
+
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import commits as table
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import OutOfStep
+
+_insert = prepared(insert(table))
+_head = prepared(select(func.coalesce(func.max(table.c.number), 0)))
+_server = prepared(select(table.c.server).where(table.c.number == bindparam("n")))
+_from = prepared(
+    select(table.c.number, table.c.server, case((table.c.number > bindparam("n"), table.c.notes)).label("notes"))
+    .where(table.c.number >= bindparam("n"))
+    .order_by(table.c.number)
+)
+_trim = prepared(delete(table).where(table.c.number < bindparam("n")))
+
+
+class Position(NamedTuple):
+    """A commit. Its number is given again if the database loses it, but then most likely to another server."""
+
+    number: int = 0
+    server: str = ""
+
+
+def head(tx: Tx) -> int:
+    """The number of the newest commit, 0 if there is none."""
+    return int(tx.execute(_head).scalar_one())
+
+
+def position(tx: Tx, number: int) -> Position:
+    return Position(number, tx.execute(_server, {"n": number}).scalar_one_or_none() or "")
+
+
+def append(tx: Tx, after: Position, notes: str) -> Position:
+    tx.write(_insert, {"number": after.number + 1, "server": tx.server, "notes": notes})
+    return Position(after.number + 1, tx.server)
+
+
+def since(tx: Tx, known: Position) -> tuple[Position, list[str]]:
+    """The newest commit, and the notes of those after `known`. Raises OutOfStep if the log does not continue it."""
+    rows = tx.execute(_from, {"n": known.number}).all()
+    if rows and rows[0].number > max(known.number, 1):
+        raise OutOfStep("this server was away too long to catch up with the others: start it again")
+    if known.number and (not rows or rows[0].server != known.server):
+        raise OutOfStep("the database has lost changes that this server has seen: it was restored, or has failed over")
+    newest = Position(rows[-1].number, rows[-1].server) if rows else known
+    return newest, [row.notes for row in rows if row.notes]
+
+
+def trim(tx: Tx, oldest: int) -> None:
+    tx.write(_trim, {"n": oldest})

@@ -1,0 +1,91 @@
+"""The servers of a shared store. Each one has a lease; its claims end with it."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+
+from sqlalchemy import delete, select, update
+from sqlalchemy.dialects.sqlite import insert
+
+from rmctl.store import effects, queue, workflow_runs
+from rmctl.store.cluster import commits, streams
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import servers as table
+from rmctl.store.db.transaction import Tx
+
+LEASE_SECONDS = 10.0
+KEPT_SECONDS = 900.0
+"""For so long a lost server is listed, and can catch up with the commits that it has missed."""
+_all = prepared(select(table).order_by(table.c.started_at, table.c.id))
+_put = insert(table)
+_renew = prepared(
+    _put.on_conflict_do_update(
+        index_elements=["id"],
+        set_={column.name: _put.excluded[column.name] for column in table.c if column.name != "id"},
+    )
+)
+
+
+@dataclass(frozen=True)
+class Server:
+    """One run of a server process. Instants are unix seconds by the clock of the database."""
+
+    id: str
+    name: str
+    address: str
+    """Where agents and the other servers reach it."""
+    version: str
+    started_at: float
+    renewed_at: float = 0.0
+    position: int = 0
+    """The newest commit that it had read then."""
+    lost_at: float | None = None
+
+    def is_overdue(self, now: float) -> bool:
+        return self.renewed_at + LEASE_SECONDS <= now
+
+
+def list_all(tx: Tx) -> tuple[Server, ...]:
+    """The oldest first, lost ones included."""
+    return tuple(Server(**row._mapping) for row in tx.execute(_all))
+
+
+def list_live(tx: Tx) -> tuple[Server, ...]:
+    return tuple(server for server in list_all(tx) if server.lost_at is None)
+
+
+def leads(tx: Tx) -> bool:
+    """Whether this server does the periodic work that one is enough for: it is the oldest, or the only one."""
+    return not tx.server or [server.id for server in list_live(tx)[:1]] == [tx.server]
+
+
+def renew(tx: Tx, server: Server, position: int) -> None:
+    """Take a lease, or extend it."""
+    tx.write(_renew, asdict(server) | {"renewed_at": tx.now, "position": position, "lost_at": None})
+
+
+def expire_overdue(tx: Tx) -> tuple[Server, ...]:
+    """Leave the work of servers whose lease is over to the others, and return those servers."""
+    overdue = tuple(server for server in list_live(tx) if server.id != tx.server and server.is_overdue(tx.now))
+    for server in overdue:
+        _release(tx, server.id)
+        tx.write(update(table).where(table.c.id == server.id).values(lost_at=tx.now))
+    return overdue
+
+
+def leave(tx: Tx) -> None:
+    _release(tx, tx.server)
+    tx.write(delete(table).where(table.c.id == tx.server))
+
+
+def trim(tx: Tx) -> None:
+    """Delete the servers that were lost long ago, and the commits that all others have read."""
+    tx.write(delete(table).where(table.c.lost_at < tx.now - KEPT_SECONDS))
+    commits.trim(tx, min(server.position for server in list_all(tx)))
+
+
+def _release(tx: Tx, server: str) -> None:
+    queue.expire_of(tx, server)
+    effects.expire_of(tx, server)
+    workflow_runs.release_of(tx, server)
+    streams.release_of(tx, server)

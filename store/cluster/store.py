@@ -1,0 +1,87 @@
+"""A store that several servers have open."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from sqlalchemy import Engine
+
+from rmctl.store import changes, queue
+from rmctl.store.cluster.writer import SharedConnection, SharedWriter
+from rmctl.store.db.lock import FolderLock
+from rmctl.store.db.transaction import Tx
+from rmctl.store.environment import Environment, Task
+from rmctl.store.errors import OutOfStep, Refused, StoreError
+from rmctl.store.store import Store
+
+POLL_SECONDS = 1.0
+GATHER_SECONDS = 0.01
+"""The least time between two looks at the commits of other servers."""
+
+
+class SharedStore(Store):
+    """Follows the commits of the other servers, so that the parts of a server need not know who has written."""
+
+    writer: SharedWriter
+
+    def __init__(
+        self, engine: Engine, environment: Environment, *, folder: Path | None = None, lock: FolderLock | None = None
+    ) -> None:
+        self.server = f"{environment.random().getrandbits(64):016x}"
+        self.on_out_of_step: Callable[[OutOfStep], None] = lambda _error: None
+        """Called if this server can never write again."""
+        self._news = environment.signal()
+        self._closing = environment.signal()
+        self._follower: Task | None = None
+        super().__init__(engine, environment, folder=folder, lock=lock)
+
+    def _connect(self) -> SharedConnection:
+        return SharedConnection(self.engine.connect(), self.server)
+
+    def _open_writer(self) -> tuple[SharedConnection, SharedWriter]:
+        connection = self._connect()
+        return connection, SharedWriter(self._environment, connection, self._listeners, queue.write_wakes)
+
+    def refuse_lost_revisions(self, seen: int) -> None:
+        """Raises Refused if the database ends before a revision that this server has seen in an earlier run."""
+        with self.read() as tx:
+            newest = changes.head(tx)
+        if newest < seen:
+            raise Refused(
+                f"{self.address} has lost its newest changes: it ends at revision {newest}, but revision {seen} was "
+                "stored. Use the database that has them, or restore a backup. To continue without them: "
+                "`rmctl backup FILE --store URL`, then `rmctl restore FILE --store URL --replace`"
+            )
+
+    def start(self) -> None:
+        super().start()
+        self._follower = self._environment.spawn("follower", self._follow)
+
+    def read_followed(self) -> AbstractContextManager[Tx]:
+        return self.writer.snapshot()
+
+    def notice_commit(self) -> None:
+        """Read the commits of other servers soon. Any thread may call it."""
+        self._news.set()
+
+    def _follow(self) -> None:
+        while not self._closing.wait(GATHER_SECONDS):
+            self._news.wait(POLL_SECONDS)
+            self._news.clear()
+            try:
+                if not self._closing.is_set() and self.writer.catch_up():
+                    self.write(lambda _tx: None)
+            except OutOfStep as error:
+                self.on_out_of_step(error)
+                return
+            except StoreError:  # the database is away, or the store is closing
+                continue
+
+    def close(self) -> None:
+        self._closing.set()
+        self._news.set()
+        if self._follower is not None:
+            self._follower.join(POLL_SECONDS)
+        super().close()

@@ -1,0 +1,29 @@
+"""Copies the state from one kind of database to the other, row by row."""
+
+from __future__ import annotations
+
+from sqlalchemy import Connection, Table, delete, insert, select, tuple_
+
+from rmctl.store.db.tables import commits, metadata, servers, streams
+
+AT_ONCE = 500
+OF_RUNNING_SERVERS = (commits, servers, streams)
+
+
+def replace_rows(source: Connection, target: Connection) -> None:
+    """Make the target equal to the source, less its servers and their claims. Both have the schema of this program."""
+    for table in reversed(metadata.sorted_tables):
+        target.execute(delete(table))
+    for table in metadata.sorted_tables:
+        if table not in OF_RUNNING_SERVERS:
+            _copy(source, target, table)
+
+
+def _copy(source: Connection, target: Connection, table: Table) -> None:
+    key = tuple(table.primary_key)
+    page = first = select(table).order_by(*key).limit(AT_ONCE)
+    unclaimed = {"server": None} if "server" in table.c else {}
+    unclaimed |= {"token_hash": None, "expires_at": None} if "token_hash" in table.c else {}
+    while rows := source.execute(page).mappings().all():
+        target.execute(insert(table), [{**row, **unclaimed} for row in rows])
+        page = first.where(tuple_(*key) > tuple(rows[-1][column.name] for column in key))

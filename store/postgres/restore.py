@@ -1,0 +1,65 @@
+"""Restores a backup into a database on PostgreSQL that no server uses."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from sqlalchemy import Connection, func, select
+
+from rmctl.resources.records.workflow_run import ACTIVE
+from rmctl.store.db import engine as sqlite
+from rmctl.store.db.lock import lock_folder
+from rmctl.store.db.schema import Schema, find_store_id
+from rmctl.store.db.tables import events, placement_log, workflow_runs
+from rmctl.store.db.transfer import replace_rows
+from rmctl.store.errors import Refused
+from rmctl.store.maintenance import backups
+from rmctl.store.maintenance import restore as files
+from rmctl.store.postgres import schema
+from rmctl.store.postgres.engine import describe, open_engine
+from rmctl.store.postgres.store import refusing
+
+
+def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace: bool = False) -> files.Restored:
+    """Like the restore into a folder, in one transaction. Raises Refused.
+
+    The replaced content of the database is kept in `folder`, and a database file in there is moved aside.
+    """
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with ExitStack() as stack, refusing(url):
+        lock = lock_folder(folder)
+        stack.callback(lock.release)
+        scratch = Path(stack.enter_context(TemporaryDirectory(dir=folder, prefix="restoring-")))
+        verified = files.restore(file, scratch, by=by, now=now).verified
+        source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
+        Schema().migrate(source)
+        _refuse_runs_on_dbos(source, file)
+        aside = None
+        with open_engine(url).begin() as target:
+            schema.prepare(target, Schema())
+            schema.refuse_running_servers(target, "restore")
+            if find_store_id(target) is not None:
+                if not replace:
+                    raise Refused(f"{describe(url)} already holds a database")
+                aside = folder / f"replaced-{int(now)}.db"
+                backups.copy_rows(target, aside)
+            replace_rows(source, target)
+            for table in (events, placement_log):
+                sequence = func.pg_get_serial_sequence(table.name, "id")
+                target.execute(select(func.setval(sequence, func.max(table.c.id))))
+            target.exec_driver_sql("ANALYZE")
+        lock.name_store(find_store_id(source) or "")
+        moved = files.move_aside(folder, now) if (folder / sqlite.DATABASE).exists() else None
+    return files.Restored(verified, aside or moved)
+
+
+def _refuse_runs_on_dbos(source: Connection, file: Path) -> None:
+    unfinished = (workflow_runs.c.engine == "dbos", workflow_runs.c.state.in_(sorted(ACTIVE)))
+    run = source.execute(select(workflow_runs.c.run_id).where(*unfinished)).scalar()
+    if run is not None:
+        raise Refused(
+            f"{file}: run {run} keeps its steps in {sqlite.WORKFLOW_FILE}, which cannot move to PostgreSQL: "
+            "let it finish or cancel it, then make another backup"
+        )

@@ -1,0 +1,125 @@
+"""Server processes on one PostgreSQL: any of them answers for every node, and the fleet outlives each."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+
+import grpc
+import pytest
+
+from rmctl.api.agents import relay
+from tests.support import postgres
+from tests.support.fleet import COMMAND, SLEEPER
+from tests.support.servers import Servers, Watch, some_servers
+from tests.support.waiting import until
+
+SECRET = "plum-and-quince"
+WITH_SECRET = SLEEPER.replace("NAME", "shop").replace(
+    'command: [sleep, "1000"]',
+    """command: [sh, -c, 'printenv WORD | wc -c; until [ -e go ]; do sleep 0.1; done; echo more; exec sleep 1000']
+      secretEnv: {WORD: {secret: shop, key: word}}""",
+)
+JOB = "job/shop/primary/main"
+
+
+@pytest.fixture
+def servers() -> Iterator[Servers]:
+    with some_servers(postgres.shared().create(), "ab") as made:
+        yield made
+
+
+def test_the_fleet_outlives_a_killed_server_a_hung_one_and_a_crash_of_the_database() -> None:
+    with closing(postgres.Postgres()) as database, some_servers(database.create(), "abc") as servers:
+
+        def run(bundle: str, server: str) -> None:
+            until(lambda: servers.apply(bundle, server))
+            until(lambda: bundle in servers.running_bundles() & set(servers.starts()))
+
+        servers.start("a")
+        servers.add_agent("box")
+        servers.start("b")
+        watch = Watch(servers, "b")
+        run("first", "b")
+        servers.kill("a")
+        run("after-kill", "b")
+        servers.start("c")
+        servers.hang("b")
+        run("during-hang", "c")
+        until(lambda: postgres.query(servers.url, "SELECT name FROM servers WHERE lost_at IS NULL") == [("c",)])
+        listed = [line.split()[:3] for line in servers.fleets["c"].rmctl("get", "servers").out.splitlines()]
+        assert listed == [["NAME", "STATE", "NODES"], ["a", "lost", "0"], ["b", "lost", "0"], ["c", "running", "1"]]
+        servers.wake("b")
+        run("after-hang", "b")
+        database.crash()
+        with servers.client("b") as client:
+            assert client.get("http://localhost/readyz").status_code == 503
+        assert "the database is not available" in servers.fleets["b"].rmctl("get", "jobs").err
+        database.start()
+        run("after-crash", "b")
+        watch.finish()
+        assert servers.starts() == Counter(["first", "after-kill", "during-hang", "after-hang", "after-crash"])
+        assert servers.errors() == []
+
+
+def test_secrets_logs_and_exec_reach_a_node_of_another_server(servers: Servers) -> None:
+    a, b = servers.fleets.values()
+    servers.start("a", "--agents", "tls://127.0.0.1:0")
+    without_key = b.rmctl("server", "--store", servers.url)
+    assert (without_key.code, "secrets/key is missing: copy it" in without_key.err) == (5, True)
+    servers.start("b", "--agents", "tls://127.0.0.1:0")
+    servers.add_agent("box", "a")
+    assert b.rmctl("secret", "set", "shop", "word", stdin=SECRET).code == 0
+    assert b.rmctl("apply", "-f", "-", "--wait", stdin=WITH_SECRET).code == 0
+    with subprocess.Popen([*COMMAND, "logs", "-f", JOB], env=b.environment, stdout=subprocess.PIPE, text=True) as logs:
+        try:
+            assert logs.stdout.readline() == f"{len(SECRET) + 1}\n"
+            ran = b.rmctl("exec", JOB, "--", "sh", "-c", "touch go; echo done; exit 7")
+            assert (ran.code, ran.out) == (7, "done\n")
+            assert logs.stdout.readline() == "more\n"
+        finally:
+            logs.kill()
+    assert SECRET not in subprocess.check_output([postgres.programs() / "pg_dump", servers.url], text=True)
+    with grpc.insecure_channel(f"unix:{a.folder}/agents.sock") as channel, pytest.raises(grpc.RpcError) as refused:
+        channel.unary_unary(f"/{relay.SERVICE}/Send")(b"{}")
+    assert refused.value.code() == grpc.StatusCode.UNAUTHENTICATED
+    assert servers.errors() == []
+
+
+def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Servers) -> None:
+    fleet, store = servers.first, ("--store", servers.url)
+    backup = str(fleet.folder / "moved.db")
+
+    def run(*words: str, stdin: str = "") -> str:
+        ran = fleet.rmctl(*words, stdin=stdin)
+        assert ran.code == 0, ran
+        return ran.out
+
+    def resume() -> str:
+        until(lambda: fleet.rmctl("audit", "capacity").code == 0)
+        run("resume", "server")
+        run("audit", "records")
+        return run("get", JOB, "-o", "jsonpath={.status.pid}")
+
+    fleet.server()
+    fleet.agent("box")
+    run("secret", "set", "shop", "word", stdin=SECRET)
+    run("apply", "-f", "-", "--wait", stdin=WITH_SECRET)
+    pid = run("get", JOB, "-o", "jsonpath={.status.pid}")
+    run("backup", backup)
+    run("server", "stop")
+    run("restore", backup, *store)
+    servers.start("a")
+    assert resume() == pid
+    run("apply", "-f", "-", "--wait", stdin=WITH_SECRET.replace("name: shop", "name: second"))
+    run("secret", "set", "shop", "later", stdin="set on PostgreSQL")
+    run("backup", backup, "--replace")
+    run("server", "stop")
+    run("restore", backup)
+    fleet.server()
+    assert resume() == pid
+    values = json.loads((fleet.folder / "secrets" / "default" / "shop.json").read_text())
+    assert values == {"word": SECRET, "later": "set on PostgreSQL"}

@@ -1,0 +1,62 @@
+"""Several simulated servers on one store, whose notifications are late or lost, and that may hang as a whole."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rmctl.store.cluster.store import SharedStore
+from rmctl.store.db.writer import Request
+from tests.simulation.disk import SimStore
+
+if TYPE_CHECKING:
+    from tests.simulation.scheduler import SimTask
+    from tests.simulation.server import SimServer
+    from tests.simulation.world import World
+
+DELAYS = (0.0, 0.01, 0.3, None)
+"""Seconds that a notification takes; None if it is lost."""
+
+
+class SimSharedStore(SimStore, SharedStore):
+    pass
+
+
+class Cluster:
+    """`world.server` is the one of `servers` that has written last, and so knows everything."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.servers: list[SimServer] = []
+        self._hangs_until: dict[object, float] = {}
+
+    def connect(self, server: SimServer) -> SimSharedStore:
+        """The watcher gets each commit once, from the server that made it."""
+        world = self._world
+        store = SimSharedStore(world.disk, server.environment)
+        store.on_out_of_step = lambda error: world.fail(str(error))
+        publish = store.writer._publish
+
+        def committed(done: list[Request]) -> None:
+            publish(done)
+            if server in self.servers:
+                world.server = server
+            if notes := [note for request in done for note in request.notes]:
+                world.watcher.follow(notes)
+                for other in self.servers:
+                    if other is not server and (delay := world.random.choice(DELAYS)) is not None:
+                        world.scheduler.later(delay, other.store.notice_commit)
+
+        store.writer._publish = committed
+        return store
+
+    def remove(self, server: SimServer) -> SimServer | None:
+        """Returns one that is left."""
+        self.servers = [one for one in self.servers if one is not server]
+        return next(iter(self.servers), None)
+
+    def hang(self, server: SimServer, seconds: float) -> None:
+        """SIGSTOP, and SIGCONT after so long."""
+        self._hangs_until[server.environment] = self._world.scheduler.monotonic + seconds
+
+    def seconds_hung(self, task: SimTask) -> float:
+        return max(self._hangs_until.get(task.process, 0.0) - self._world.scheduler.monotonic, 0.0)

@@ -1,0 +1,119 @@
+"""A PostgreSQL server of the tests, on a socket in a temporary folder."""
+
+from __future__ import annotations
+
+import atexit
+import itertools
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from functools import cache
+from pathlib import Path
+
+import psycopg
+
+from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.db.schema import Schema
+from rmctl.store.environment import Environment
+from rmctl.store.postgres import schema
+from rmctl.store.postgres.engine import open_engine
+from rmctl.store.postgres.store import PostgresStore
+
+USER = "nobody" if os.geteuid() == 0 else None
+"""PostgreSQL refuses to run as root."""
+
+
+def programs() -> Path:
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    assert found, "these tests need PostgreSQL: install it, or put the folder of initdb on PATH"
+    return Path(found).parent
+
+
+class Postgres:
+    """`settings` are lines of its configuration. Its locale orders texts differently from SQLite."""
+
+    def __init__(self, *settings: str) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="rmctl-pg-"))
+        self._numbers = itertools.count()
+        if USER:
+            shutil.chown(self.folder, USER)
+        locale = ("--locale=C", "--locale-provider=icu", "--icu-locale=en")
+        self._run("initdb", "-U", "rmctl", "-A", "trust", "-E", "UTF8", "--no-sync", *locale)
+        with (self.folder / "data" / "postgresql.conf").open("a") as file:
+            file.write("\n".join(("listen_addresses = ''", f"unix_socket_directories = '{self.folder}'", *settings)))
+        self.start()
+
+    def _run(self, program: str, *words: str) -> None:
+        line = [programs() / program, "-D", "data", *words]
+        ran = subprocess.run(line, user=USER, cwd=self.folder, capture_output=True, text=True, check=False)
+        assert ran.returncode == 0, ran.stderr
+
+    def start(self) -> None:
+        self._run("pg_ctl", "start", "-l", "log")
+
+    def crash(self) -> None:
+        """Stop at once: commits that are not flushed are lost."""
+        self._run("pg_ctl", "stop", "-m", "immediate")
+
+    def close(self) -> None:
+        if (self.folder / "data" / "postmaster.pid").exists():
+            self.crash()
+        shutil.rmtree(self.folder)
+
+    def url(self, database: str = "postgres") -> str:
+        return f"postgresql://rmctl@/{database}?host={self.folder}"
+
+    def create(self) -> str:
+        """The URL of a new, empty database."""
+        name = f"fleet{next(self._numbers)}"
+        query(self.url(), f"CREATE DATABASE {name}")
+        return self.url(name)
+
+
+def query(url: str, sql: str) -> list[tuple]:
+    with psycopg.connect(url, autocommit=True) as connection:
+        cursor = connection.execute(sql)
+        return cursor.fetchall() if cursor.description else []
+
+
+def end_connections(url: str) -> None:
+    others = "datname = current_database() AND pid <> pg_backend_pid()"
+    query(url, f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE {others}")
+
+
+@cache
+def shared() -> Postgres:
+    """One for all tests of this process. None of them may stop it."""
+    made = Postgres("fsync = off")
+    atexit.register(made.close)
+    return made
+
+
+@cache
+def _with_tables() -> str:
+    url = shared().create()
+    with open_engine(url).begin() as connection:
+        schema.prepare(connection, Schema())
+    return url
+
+
+def emptied() -> str:
+    """The URL of a database with empty tables: the same one each time, which is quicker than a new one."""
+    url = _with_tables()
+    deletions = (f"DELETE FROM {table.name}" for table in reversed(schema.metadata.sorted_tables))
+    restarts = (f"SELECT setval('{table}_id_seq', 1, false)" for table in ("events", "placement_log"))
+    query(url, "; ".join((*deletions, *restarts)))
+    return url
+
+
+@cache
+def url_of(folder: Path) -> str:
+    """A database of its own for each data folder."""
+    return shared().create()
+
+
+def open_store(url: str, folder: Path, environment: Environment, migrations: Path | None = None) -> PostgresStore:
+    """The store goes by the clock of the environment, not by that of the database."""
+    return PostgresStore.connect(url, folder, environment, DatabaseClock(time.monotonic, 0.0), migrations)

@@ -1,0 +1,137 @@
+"""Several server processes on one PostgreSQL, their agents, and clients that use whichever server answers."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+import httpx
+
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.fleet import Fleet, Process, a_fleet
+from tests.support.postgres import query
+from tests.support.waiting import PAUSE, until
+
+API = "http://localhost/apis/rmctl/v1"
+PROJECT = f"{API}/namespaces/default"
+
+
+class Servers:
+    """Each server has a name and a folder. The agents have theirs in that of the first."""
+
+    def __init__(self, url: str, fleets: dict[str, Fleet]) -> None:
+        self.url = url
+        self.fleets = fleets
+        self.first = next(iter(fleets.values()))
+        self.running: dict[str, Process] = {}
+        self.hung: dict[str, Process] = {}
+        self._starts = self.first.folder / "starts"
+        self._starts.touch()
+
+    def start(self, name: str, *flags: str) -> None:
+        fleet = self.fleets[name]
+        if fleet is not self.first:
+            shutil.copytree(self.first.folder / "secrets", fleet.folder / "secrets", dirs_exist_ok=True)
+        fleet.environment |= {"RM_SERVER_NAME": name, "RM_SERVER_CADENCE_KEEPCHANGES": "10000000"}
+        process = fleet.server("--store", self.url, *flags)
+        assert "ready" in process.line, (fleet.folder / "server.log").read_text()
+        self.running[name] = process
+
+    def kill(self, name: str) -> None:
+        process = self.running.pop(name).popen
+        process.kill()
+        process.wait()
+
+    def hang(self, name: str) -> None:
+        self.hung[name] = self.running.pop(name)
+        self.hung[name].popen.send_signal(signal.SIGSTOP)
+
+    def wake(self, name: str) -> None:
+        self.running[name] = self.hung.pop(name)
+        self.running[name].popen.send_signal(signal.SIGCONT)
+
+    def add_agent(self, node: str, *servers: str) -> None:
+        """With the addresses of these servers, by default of all."""
+        addresses = ",".join(f"unix:{self.fleets[name].folder}/agents.sock" for name in servers or self.fleets)
+        self.first.agent(node, "--server", addresses, "--capacity", "100")
+
+    def client(self, name: str) -> httpx.Client:
+        transport = httpx.HTTPTransport(uds=str(self.fleets[name].folder / "rmctl.sock"), verify=False)
+        return httpx.Client(transport=transport, timeout=20)
+
+    def apply(self, bundle: str, server: str) -> bool:
+        """Create a bundle whose job notes each of its starts. False if the server does not say that it is stored."""
+        command = ["sh", "-c", f"echo {bundle} >>{self._starts}; exec sleep 100000"]
+        spec = a_bundle(a_job_entry(command=command, requirements={"requiredCapacity": 2}), pool="default")
+        document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": bundle}, "spec": spec}
+        with suppress(httpx.TransportError), self.client(server) as client:
+            answer = client.post(f"{PROJECT}/bundles", json=document)
+            assert answer.status_code in (201, 409, 503), answer.text
+            return answer.status_code != 503
+        return False
+
+    def starts(self) -> Counter[str]:
+        """By bundle."""
+        return Counter(self._starts.read_text().split())
+
+    def running_bundles(self) -> set[str]:
+        rows = query(self.url, "SELECT name FROM resources WHERE kind = 'job' AND status::json->>'phase' = 'running'")
+        return {name.partition(".")[0] for (name,) in rows}
+
+    def nodes(self) -> dict[str, str | None]:
+        """The server of each node."""
+        return dict(query(self.url, "SELECT node, name FROM streams LEFT JOIN servers ON id = server"))
+
+    def errors(self) -> list[str]:
+        """The errors that the servers have logged."""
+        logs = [path.read_text() for fleet in self.fleets.values() for path in fleet.folder.glob("server.log")]
+        return [line for log in logs for line in log.splitlines() if '"level": "error"' in line or "Traceback" in line]
+
+
+class Watch:
+    """Follows the jobs on one server, and continues from its last revision whenever the stream ends."""
+
+    def __init__(self, servers: Servers, name: str) -> None:
+        self._servers = servers
+        self._name = name
+        self._seen: list[int] = []
+        self._over = threading.Event()
+        threading.Thread(target=self._follow, daemon=True).start()
+
+    def _follow(self) -> None:
+        while not self._over.wait(PAUSE):
+            options = {"watch": "true", "resourceVersion": self._seen[-1] if self._seen else 1}
+            with (
+                suppress(httpx.TransportError),
+                self._servers.client(self._name) as client,
+                client.stream("GET", f"{PROJECT}/jobs", params=options) as stream,
+            ):
+                for event in map(json.loads, filter(None, stream.iter_lines()) if stream.is_success else ()):
+                    if event["type"] in ("ADDED", "MODIFIED", "DELETED"):
+                        self._seen.append(int(event["object"]["metadata"]["resourceVersion"]))
+
+    def finish(self) -> int:
+        """Check that it has seen every revision of a job once and in order, and return their number."""
+        rows = query(self._servers.url, "SELECT revision FROM changes WHERE kind = 'job' ORDER BY revision")
+        stored = [revision for (revision,) in rows]
+        until(lambda: self._seen[-1:] >= stored[-1:])
+        self._over.set()
+        assert self._seen[: len(stored)] == stored, f"the watch on {self._name} differs from the log of changes"
+        return len(stored)
+
+
+@contextmanager
+def some_servers(url: str, names: str) -> Iterator[Servers]:
+    """One for each letter. None is started."""
+    with ExitStack() as stack:
+        servers = Servers(url, {name: stack.enter_context(a_fleet()) for name in names})
+        try:
+            yield servers
+        finally:
+            for name in list(servers.hung):
+                servers.wake(name)

@@ -1,0 +1,142 @@
+"""The store on PostgreSQL: its statements, its schema, and backups to and from it."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from sqlalchemy import func, literal, select
+
+import rmctl.store
+from rmctl.controllers.runtime.environment import Threads
+from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
+from rmctl.store import changes, events, resources
+from rmctl.store.cluster import servers
+from rmctl.store.db import meta
+from rmctl.store.db.schema import Schema
+from rmctl.store.db.statements import Statement
+from rmctl.store.db.tables import metadata
+from rmctl.store.errors import Newer, Refused
+from rmctl.store.maintenance import backups
+from rmctl.store.maintenance import restore as files
+from rmctl.store.postgres.engine import open_engine
+from rmctl.store.postgres.restore import restore
+from rmctl.store.store import Store
+from tests.architecture.tree import ROOT
+from tests.support import postgres
+from tests.support.builders import a_pool
+
+POOL = Ref("pool", "p")
+NEXT = f"""
+import sqlalchemy as sa
+from alembic import op
+revision, down_revision = "9999", "{Schema().head}"
+def upgrade():
+    op.add_column("meta", sa.Column("note", sa.Text()))
+"""
+
+
+def test_postgresql_takes_every_prepared_statement() -> None:
+    modules = [importlib.import_module(one.name) for one in pkgutil.walk_packages(rmctl.store.__path__, "rmctl.store.")]
+    found = {f"{m.__name__}.{name}": one for m in modules for name, one in vars(m).items() if type(one) is Statement}
+    refused = {}
+    with open_engine(postgres.emptied()).connect() as connection:
+        for name, statement in found.items():
+            sql = str(statement.element.compile(dialect=connection.dialect))
+            numbered = sql % tuple(f"${number + 1}" for number in range(sql.count("%s")))
+            refused[name] = connection.connection.dbapi_connection.pgconn.prepare(b"", numbered.encode()).error_message
+    assert len(found) > 100
+    assert {name: error for name, error in refused.items() if error} == {}
+
+
+def test_texts_are_ordered_by_their_bytes(store: Store) -> None:
+    names = ["x/B", "x/a", "x/a-c", "x/a_b", "x/ab", "x/é"]
+    store.write(lambda tx: [meta.put(tx, name, 1) for name in reversed(names)])
+    assert list(store.write(lambda tx: meta.list_by_prefix(tx, "x/"))) == names
+
+
+def test_a_null_character_breaks_no_statement(store: Store) -> None:
+    store.write(lambda tx: events.add(tx, POOL, "u", Event("Odd", "a\0b")))
+    last = func.json_extract(literal(r'{"a": "\u0000", "b": [{"c": "x"}, {"c": "y"}]}'), "$.b[#-1].c")
+    with store.read() as tx:
+        assert (events.list_for(tx)[0].message[::2], tx.execute(select(last)).scalar()) == ("ab", "y")
+
+
+def test_an_undone_write_leaves_no_gap_between_revisions(store: Store) -> None:
+    with pytest.raises(ZeroDivisionError):
+        store.write(lambda tx: (resources.create(tx, POOL, a_pool()), 1 / 0))
+    assert store.write(lambda tx: changes.append(tx, "ADDED", POOL, "u", {})) == 1
+
+
+def test_a_migration_waits_for_the_other_servers_to_stop(tmp_path: Path) -> None:
+    url, later = postgres.shared().create(), shutil.copytree(ROOT / "migrations", tmp_path / "migrations")
+    (later / "versions" / "9999_next.py").write_text(NEXT)
+    with closing(postgres.open_store(url, tmp_path / "old", Threads())) as old:
+        old.write(lambda tx: servers.renew(tx, servers.Server(tx.server, "old", "", "", 0.0), 0))
+        postgres.query(url, "UPDATE servers SET renewed_at = renewed_at + 3600")
+        with pytest.raises(Refused, match="to 9999 while servers use the database: stop old first"):
+            postgres.open_store(url, tmp_path / "new", Threads(), later)
+        old.write(servers.leave)
+    postgres.open_store(url, tmp_path / "new", Threads(), later).close()
+    assert postgres.query(url, "SELECT note FROM meta") == [(None,)]
+    with pytest.raises(Newer):
+        postgres.open_store(url, tmp_path / "old", Threads())
+
+
+@pytest.mark.parametrize(
+    ("damage", "refusal"),
+    [("DELETE FROM changes", "has lost its newest changes"), ("DELETE FROM meta", "does not hold store")],
+)
+def test_a_server_refuses_a_database_that_is_not_the_one_it_left(tmp_path: Path, damage: str, refusal: str) -> None:
+    url = postgres.emptied()
+    with closing(postgres.open_store(url, tmp_path, Threads())) as store:
+        store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+    postgres.query(url, damage)
+    with pytest.raises(Refused, match=refusal):
+        postgres.open_store(url, tmp_path, Threads())
+
+
+def test_the_database_of_another_program_is_left_alone(tmp_path: Path) -> None:
+    url = postgres.shared().create()
+    postgres.query(url, "CREATE TABLE orders (id int)")
+    with pytest.raises(Refused, match="has tables of another program, such as orders"):
+        postgres.open_store(url, tmp_path, Threads())
+
+
+@pytest.mark.parametrize("password", ["quince", "quince%zz", "a@quince", "a/quince"])
+def test_no_refusal_has_the_password(tmp_path: Path, password: str) -> None:
+    with pytest.raises(Refused) as refused:
+        postgres.open_store(f"postgresql://me:{password}@/fleet?host={tmp_path}", tmp_path, Threads())
+    assert "quince" not in str(refused.value)
+
+
+def rows_of(path: Path) -> dict[str, list[str]]:
+    """Without the claims of servers."""
+    with closing(sqlite3.connect(path)) as file:
+        with file:
+            for table in ("queue", "effects"):
+                file.execute(f"UPDATE {table} SET token_hash = NULL, expires_at = NULL")
+        return {table: sorted(map(repr, file.execute(f"SELECT * FROM {table}"))) for table in metadata.tables}
+
+
+@pytest.mark.parametrize("schema", ["0005", "0009"])
+def test_an_older_backup_comes_back_from_postgresql_row_by_row(tmp_path: Path, schema: str) -> None:
+    url, old = postgres.emptied(), tmp_path / "old.db"
+    with closing(sqlite3.connect(old)) as file:
+        file.executescript((ROOT / "tests" / "data" / f"schema-{schema}.sql").read_text())
+    files.restore(old, tmp_path / "direct", by="test", now=2e9)
+    Schema().prepare(rmctl.store.db.engine.open_engine(tmp_path / "direct" / "state.db"), Threads())
+    restore(old, url, tmp_path / "data", by="test", now=2e9)
+    with pytest.raises(Refused, match="already holds a database"):
+        restore(old, url, tmp_path / "data", by="test", now=2e9)
+    aside = restore(old, url, tmp_path / "data", by="test", now=2e9, replace=True).aside
+    assert backups.verify(aside).rows["resources"] > 0
+    assert rows_of(aside) == rows_of(tmp_path / "direct" / "state.db")
+    with closing(postgres.open_store(url, tmp_path / "data", Threads())) as store:
+        assert store.write(lambda tx: resources.create(tx, POOL, a_pool())).resource_version > 2e12

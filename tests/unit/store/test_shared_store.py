@@ -1,0 +1,273 @@
+"""Two servers on one PostgreSQL: each knows what the other has written, and claims end with their server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.membership import Membership
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Inventory, NodeFacts
+from rmctl.resources.records.effect import Applied, Effect
+from rmctl.store import effects, nodes, queue, resources, workflow_runs
+from rmctl.store.auth.sealed_secrets import SealedSecrets
+from rmctl.store.cluster import servers, streams
+from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.db import meta
+from rmctl.store.db.tables import workflow_runs as runs
+from rmctl.store.errors import ClaimLost, Failed, OutOfStep, Refused, StreamMoved
+from rmctl.store.notifications import ResourceWritten, RunDue
+from rmctl.store.postgres.connection import PostgresConnection
+from rmctl.store.postgres.engine import LOCK
+from rmctl.store.postgres.store import PostgresStore
+from rmctl.store.store import notes_of
+from tests.support import postgres
+from tests.support.builders import a_pool
+from tests.support.fake_environment import Clocked
+from tests.support.waiting import until
+
+POOL = Ref("pool", "p")
+
+
+@pytest.fixture
+def a(tmp_path: Path, clock: Clocked) -> Iterator[PostgresStore]:
+    with closing(postgres.open_store(postgres.emptied(), tmp_path / "a", clock)) as store:
+        yield store
+
+
+@pytest.fixture
+def b(a: PostgresStore, tmp_path: Path, clock: Clocked) -> Iterator[PostgresStore]:
+    with closing(postgres.open_store(a.url, tmp_path / "b", clock)) as store:
+        yield store
+
+
+def join(store: PostgresStore, clock: Clocked) -> Membership:
+    membership = Membership(store, clock, servers.Server(store.server, store.folder.name, "", "", clock.now()))
+    membership.renew()
+    return membership
+
+
+def outlive(membership: Membership, clock: Clocked) -> None:
+    """The time of a lease passes, in which only this server renews its own."""
+    for _ in range(2):
+        clock.time += servers.LEASE_SECONDS / 2
+        membership.renew()
+
+
+def count_up(tx) -> int:
+    count = (meta.find(tx, "count") or 0) + 1
+    meta.put(tx, "count", count)
+    return count
+
+
+def hello(store: PostgresStore, uptime: float, boot: str = "boot") -> None:
+    def write(tx):
+        streams.take(tx, "box", boot, uptime)
+        nodes.put_facts(tx, NodeFacts("box", boot, Inventory(1000, 1, 1), tx.now, 0, connected=True))
+
+    store.write(write)
+
+
+def order(store: PostgresStore) -> None:
+    effect = Effect("StartJob", "start/1/1", "agents", {}, target="box")
+    store.write(lambda tx: effects.record(tx, resources.create(tx, POOL, a_pool()), effect))
+
+
+def claim(store: PostgresStore, clock: Clocked):
+    return store.write(lambda tx: effects.claim(tx, "agents", limit=9, token=clock.token))
+
+
+def test_writes_of_both_build_on_each_other_and_reach_all_listeners_in_order(a, b) -> None:
+    heard = {a: [], b: []}
+    for store, notes in heard.items():
+        store.subscribe(notes.extend)
+    a.write(lambda tx: resources.create(tx, POOL, a_pool(), labels={"count": "0"}))
+
+    def raise_label(tx):
+        pool = resources.get(tx, POOL)
+        resources.replace(tx, pool, labels={"count": str(int(pool.labels["count"]) + 1)})
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda store: store.write(raise_label), [a, b] * 15))
+    first, second = until(
+        lambda: [list(notes_of(notes, ResourceWritten)) for notes in heard.values()],
+        lambda both: min(map(len, both)) > 30,
+    )
+    assert first == second
+    assert [int(note.resource.labels["count"]) for note in first] == list(range(31))
+
+
+def test_reads_and_writes_go_on_after_the_connections_were_ended(a) -> None:
+    a.write(count_up)
+    postgres.end_connections(a.url)
+    with a.read() as tx:
+        assert meta.find(tx, "count") == 1
+    assert a.write(count_up) == 2
+
+
+@pytest.mark.parametrize(("step", "stored"), [("commit", False), ("flush", True)])
+def test_a_caller_learns_the_truth_about_a_write_whose_connection_was_lost(a, step: str, stored: bool) -> None:
+    connection = a.writer._connection
+
+    def lose_once() -> None:
+        delattr(connection, step)
+        postgres.end_connections(a.url)
+        getattr(PostgresConnection, step)(connection)
+
+    setattr(connection, step, lose_once)
+    (request,) = a.write_all([count_up])
+    assert (type(request.error), a.write(count_up)) == ((type(None), 2) if stored else (Failed, 1))
+
+
+def test_nothing_that_was_acknowledged_or_read_is_lost_in_a_crash(tmp_path: Path, clock: Clocked) -> None:
+    """Without a flush PostgreSQL would keep both commits in its memory for ten seconds."""
+    with (
+        closing(postgres.Postgres("wal_writer_delay = 10s", "fsync = off")) as database,
+        closing(postgres.open_store(database.url(), tmp_path, clock)) as store,
+        store.publishing,
+    ):
+        store.write(count_up)
+        database.crash()
+        with pytest.raises(Failed, match="the database is not available"):
+            store.write(count_up)
+        database.start()
+        assert store.write(count_up) == 2
+        unflushed = "INSERT INTO commits VALUES (3, 'other', ''); UPDATE meta SET value = '7' WHERE name = 'count'"
+        postgres.query(store.url, f"SET synchronous_commit = off; {unflushed}")
+        with store.read() as tx:
+            assert meta.find(tx, "count") == 7
+        database.crash()
+        database.start()
+        assert store.write(count_up) == 8
+
+
+def test_a_server_that_stalls_with_the_lock_loses_its_transaction(a) -> None:
+    with closing(psycopg.connect(a.url)) as stalled:
+        stalled.execute(f"SELECT pg_advisory_xact_lock({LOCK}); INSERT INTO meta VALUES ('count', '9')")
+        assert a.write(count_up) == 1
+        with pytest.raises(psycopg.OperationalError):
+            stalled.commit()
+
+
+@pytest.mark.parametrize(
+    ("damage", "reason"),
+    [
+        ("DELETE FROM commits", "has lost changes"),
+        ("UPDATE commits SET server = 'other'", "has lost changes"),
+        ("UPDATE commits SET number = number + 100", "was away too long"),
+    ],
+)
+def test_a_server_whose_last_commit_is_not_in_the_log_writes_no_more(a, damage: str, reason: str) -> None:
+    reported = []
+    a.on_out_of_step = reported.append
+    a.write(count_up)
+    postgres.query(a.url, damage)
+    with pytest.raises(OutOfStep, match=reason):
+        a.write(count_up)
+    assert reason in str(until(lambda: reported)[0])
+
+
+def test_an_order_belongs_to_the_server_of_its_node(a, b, clock) -> None:
+    hello(a, 1)
+    order(b)
+    assert (claim(b, clock), b.write(lambda tx: effects.next_due(tx, "agents"))) == ((), None)
+    (old,) = claim(a, clock)
+    hello(b, 2)
+    with pytest.raises(ClaimLost):
+        a.write(lambda tx: effects.answer(tx, old, Applied("late")))
+    assert [one.record.attempts for one in claim(b, clock)] == [2]
+
+
+@pytest.mark.parametrize(("uptime", "boot"), [(4, "boot"), (0, "boot"), (9, "another boot")])
+def test_a_hello_that_may_be_outdated_wins_only_once_the_node_is_silent(a, b, clock, uptime, boot) -> None:
+    hello(a, 5)
+    with pytest.raises(StreamMoved):
+        hello(b, uptime, boot)
+    clock.time += streams.SILENT_SECONDS
+    hello(b, uptime, boot)
+    assert [store.write(lambda tx: streams.is_here(tx, "box")) for store in (a, b)] == [False, True]
+
+
+def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(a, b, clock) -> None:
+    calls = []
+
+    class Driver:
+        provider, creates, apply = "agents", frozenset(), calls.append
+
+    sleeper, other = join(a, clock), join(b, clock)
+    hello(a, 1)
+    order(a)
+    (old,) = claim(a, clock)
+    (key,) = a.write(lambda tx: queue.claim(tx, limit=1, token=clock.token, backoff=float))
+    outlive(other, clock)
+    sleeper.renew()
+    EffectWorkers(a, Fleet(a), clock, Driver(), started_at=0, membership=sleeper).run(old)
+    with pytest.raises(ClaimLost):
+        a.write(lambda tx: queue.settle(tx, key))
+    assert (calls, len(claim(b, clock)), b.write(lambda tx: nodes.facts(tx, "box").connected)) == ([], 1, False)
+
+
+def test_no_server_is_lost_because_the_database_was_away(a, b, clock) -> None:
+    first, _ = join(a, clock), join(b, clock)
+    clock.time += 100
+    first.renew()
+    assert len(a.write(servers.list_live)) == 2
+    outlive(first, clock)
+    assert [(one.name, a.write(servers.leads)) for one in a.write(servers.list_live)] == [("a", True)]
+
+
+def test_commits_are_kept_for_a_lost_server_for_a_while(a, b, clock) -> None:
+    first, _ = join(a, clock), join(b, clock)
+    outlive(first, clock)
+    assert postgres.query(a.url, "SELECT min(number) FROM commits") == [(1,)]
+    clock.time += servers.KEPT_SECONDS
+    first.renew()
+    outlive(first, clock)
+    assert postgres.query(a.url, "SELECT count(*) FROM commits") == [(2,)]
+
+
+def test_a_workflow_runs_on_one_server_until_that_is_lost(a, b, clock) -> None:
+    _, other, heard = join(a, clock), join(b, clock), []
+    row = {column.name: 0 for column in runs.c if not column.nullable} | {"run_id": "r", "state": "pending"}
+    a.write(lambda tx: tx.write(runs.insert(), row))
+    b.subscribe(heard.extend)
+    begin = lambda tx: workflow_runs.begin(tx, "r", "store")
+    run = a.write(begin)
+    assert b.write(begin) is None
+    outlive(other, clock)
+    assert (heard, b.write(begin).epoch) == ([RunDue("r")], 2)
+    assert (a.write(begin), a.write(lambda tx: workflow_runs.has_moved(tx, run))) == (None, True)
+
+
+def test_a_server_with_another_key_cannot_join_and_destroys_no_secret(a, b, clock) -> None:
+    right, wrong = (SealedSecrets(store, store.folder, clock.token) for store in (a, b))
+    a.write(right.join)
+    join(a, clock)
+    right.put("default", "shop", "word", "plum")
+    wrong.put("default", "shop", "word", "quince")
+    with pytest.raises(Refused, match="differs from the key of server a"):
+        b.write(wrong.join)
+    assert right.value("default", "shop", "word") == "plum"
+    right.remove("default", "shop")
+    assert right.keys("default", "shop") == ()
+
+
+def test_the_clock_follows_the_database_and_not_the_length_of_the_call() -> None:
+    machine = Clocked(50.0)
+    clock = DatabaseClock(machine.now, 7.0)
+    clock.adjust(lambda: 1000.0)
+    assert clock.now() == 1000.0
+
+    def stalled() -> float:
+        machine.time += 60
+        return 1001.0
+
+    clock.adjust(stalled)
+    assert clock.now() == 1060.0
