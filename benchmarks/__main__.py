@@ -14,6 +14,8 @@ from rmctl.controllers.runtime.environment import settle_in
 SUITES = (
     "store",
     "cycle",
+    "postgres",
+    "growth",
     "queue",
     "size",
     "memory",
@@ -30,12 +32,12 @@ SUITES = (
 
 def main(words: list[str]) -> int:
     """Run the named suites, by default all. A suite may have an amount: `size=1000000`."""
-    suites = [word.partition("=") for word in words or SUITES]
+    suites = [word.replace("B16", "postgres").partition("=") for word in words or SUITES]
     unknown = sorted({name for name, _, _ in suites} - set(SUITES))
     if unknown:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES)}", file=sys.stderr)
         return 2
-    _configure_like_server()
+    configure_like_server()
     print(f"{'what':<24}{'measured':<60}{'goal':<40}holds")
     for name, _, amount in suites:
         measure = importlib.import_module(f"benchmarks.{name}").measure
@@ -45,7 +47,7 @@ def main(words: list[str]) -> int:
     return 0
 
 
-def _configure_like_server() -> None:
+def configure_like_server() -> None:
     """Configure the interpreter and the log like a server does, but discard the log."""
     settle_in()
     structlog.configure(

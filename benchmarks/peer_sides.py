@@ -1,11 +1,13 @@
-"""The workers with huey and DBOS for B4 and B6.
+"""The workers with huey, DBOS and procrastinate for B4, B6 and B16.
 
 They read amounts from stdin and answer with a line when done.
 """
 
 from __future__ import annotations
 
+import asyncio
 import importlib.metadata
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -61,11 +63,33 @@ def dbos(folder: Path) -> Work:
     return work
 
 
+def procrastinate(folder: Path) -> Work:
+    """Defer empty tasks together, and run them 32 at a time. The file `url` names the database."""
+    from procrastinate import App, PsycopgConnector
+
+    app, loop = App(connector=PsycopgConnector(conninfo=(folder / "url").read_text())), asyncio.new_event_loop()
+
+    @app.task(name="touch")
+    async def touch() -> str:
+        return "i"
+
+    loop.run_until_complete(app.open_async())
+    loop.run_until_complete(app.schema_manager.apply_schema_async())
+
+    def work(tasks: int) -> int:
+        loop.run_until_complete(touch.batch_defer_async(*[{}] * tasks))
+        loop.run_until_complete(app.run_worker_async(wait=False, concurrency=32, listen_notify=False))
+        return tasks
+
+    return work
+
+
 def main(name: str, folder: str) -> None:
-    work = {"huey": huey, "dbos": dbos}[name](Path(folder))
+    work = {"huey": huey, "dbos": dbos, "procrastinate": procrastinate}[name](Path(folder))
     print(importlib.metadata.version(name), flush=True)
     for line in sys.stdin:
         print(work(*map(int, line.split())), flush=True)
+    os._exit(0)  # their workers would keep the process alive
 
 
 if __name__ == "__main__":

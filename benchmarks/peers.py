@@ -1,6 +1,6 @@
 """Other libraries to compare with, each in a process with its own virtual environment.
 
-`RMCTL_PEERS` is the path of a Python that has them installed: `pip install huey dbos`.
+`RMCTL_PEERS` is the path of a Python that has them installed: `pip install huey dbos procrastinate psycopg[binary]`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
 
-from sqlalchemy import Row, bindparam, case, delete, func, literal_column, or_, select, tuple_, update
+from sqlalchemy import Double, Row, bindparam, case, delete, func, literal_column, or_, select, tuple_, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.names import Ref
@@ -78,7 +78,7 @@ _claimable = (
 _due = prepared(_claimable.where(table.c.lane == bindparam("lane")).order_by(table.c.available_at))
 _urgent = prepared(  # few rows, found by the primary key however long the queue is
     _claimable.where(or_(*(table.c.kind == literal_column(f"'{kind}'") for kind in HEAD_STARTS))).order_by(
-        table.c.available_at - case(HEAD_STARTS, value=table.c.kind, else_=0.0)
+        table.c.available_at - case(HEAD_STARTS, value=table.c.kind, else_=0.0).cast(Double)
     )
 )
 _row = prepared(select(table).where(*_key))

@@ -100,7 +100,7 @@ def main(seconds: int = 600, agents: int = 30, seed: int = 1) -> int:
         until(lambda: servers.running_bundles() == set(servers.starts()) == bundles)
         revisions = [watch.finish() for watch in watches]
         problems = [f"{name} started {times} times" for name, times in servers.starts().items() if times > 1]
-        problems += [ran.out for what in ("capacity", "records") if (ran := servers.first.rmctl("audit", what)).code]
+        problems += [ran.out for what in ("capacity", "verify") if (ran := servers.first.rmctl("audit", what)).code]
         problems += servers.errors()
     print(*problems, f"{len(bundles)} bundles, watches with {revisions} revisions, {len(problems)} problems", sep="\n")
     return 1 if problems else 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -18,8 +19,10 @@ from rmctl.api.certificate_authority import SERVER_NAME
 from rmctl.api.listeners import listener
 from rmctl.controllers.providers.agent_commands import Command, ExecJob, ReadOutput
 from rmctl.controllers.providers.agents import Connections
-from rmctl.resources.records.effect import Answer, Unknown
+from rmctl.resources.canonical_json import without
+from rmctl.resources.records.effect import Answer, Applied, Unknown
 from rmctl.store.cluster import servers, streams
+from rmctl.store.errors import Failed
 from rmctl.store.store import Store
 
 SERVICE = "rmctl.server.v1.Servers"
@@ -41,7 +44,25 @@ class Order(BaseModel):
 
 
 class Reply(BaseModel):
+    model_config = Order.model_config
+
     answer: Answer
+    output: dict[str, bytes] = {}
+    """The details of the answer that are bytes."""
+
+
+def encode_answer(answer: Answer) -> bytes:
+    output = {}
+    if isinstance(answer, Applied):
+        output = {key: value for key, value in answer.detail.items() if isinstance(value, bytes)}
+        answer = Applied(answer.ref, without(answer.detail, *output))
+    return Reply(answer=answer, output=output).model_dump_json().encode()
+
+
+def decode_answer(data: bytes) -> Answer:
+    reply = Reply.model_validate_json(data)
+    answer = reply.answer
+    return Applied(answer.ref, answer.detail | reply.output) if isinstance(answer, Applied) else answer
 
 
 class Relay:
@@ -60,7 +81,8 @@ class Relay:
 
     def send(self, node: str, command: Command, seconds: float) -> Answer:
         """Like `Connections.send`, for a node of any server."""
-        with self._store.read() as tx:
+        other = None
+        with suppress(Failed), self._store.read() as tx:  # without the database only own nodes can be reached
             owner = streams.find_server(tx, node)
             other = next((one for one in servers.list_live(tx) if one.id == owner != tx.server and one.address), None)
         if other is None:
@@ -76,7 +98,7 @@ class Relay:
             return Unknown(
                 f"{node} is connected to server {other.name}, and the call to {other.address} failed: {reason}"
             )
-        return Reply.model_validate_json(reply).answer
+        return decode_answer(reply)
 
     def _dial(self, address: str) -> grpc.Channel:
         if address.startswith("unix:"):
@@ -93,4 +115,4 @@ class Relay:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "only servers of the same database may call this")
         order = Order.model_validate_json(request)
         send = partial(self._connections.send, order.node, order.command, seconds=order.seconds)
-        return Reply(answer=await to_thread.run_sync(send, limiter=self._limiter)).model_dump_json().encode()
+        return encode_answer(await to_thread.run_sync(send, limiter=self._limiter))

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import ReadOnly
+from rmctl.store.errors import Failed, ReadOnly
 from rmctl.store.store import Store
 
 T = TypeVar("T")
@@ -107,13 +107,17 @@ class Hub:
 
     @contextmanager
     def stream(self) -> Iterator[asyncio.Event]:
-        """An event that is set after each commit, and stays set once the hub is closed."""
+        """An event that is set after each commit, and stays set once the hub is closed.
+
+        If the database cannot be read, the stream ends as it does when the server stops, and its client connects again.
+        """
         changed = asyncio.Event()
         self._streams[changed] = asyncio.get_running_loop()
         if self.closed:
             changed.set()
         try:
-            yield changed
+            with suppress(Failed):
+                yield changed
         finally:
             self._streams.pop(changed, None)
 

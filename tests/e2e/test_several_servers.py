@@ -101,7 +101,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     def resume() -> str:
         until(lambda: fleet.rmctl("audit", "capacity").code == 0)
         run("resume", "server")
-        run("audit", "records")
+        run("audit", "verify")
         return run("get", JOB, "-o", "jsonpath={.status.pid}")
 
     fleet.server()

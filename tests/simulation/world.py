@@ -92,7 +92,8 @@ class World:
         """Run a story beside a server, without the client, the random faults and the final checks."""
         try:
             self._prepare()
-            self.boot()
+            for _ in range(self.profile.servers):
+                self.boot()
             self.run_fault("story", story)
             if self.machines.cloud is not None:
                 self.outside.spawn("machines", self.machines.boot_agents)

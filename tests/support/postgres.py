@@ -26,9 +26,9 @@ USER = "nobody" if os.geteuid() == 0 else None
 
 
 def programs() -> Path:
-    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    found = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None) or shutil.which("initdb")
     assert found, "these tests need PostgreSQL: install it, or put the folder of initdb on PATH"
-    return Path(found).parent
+    return Path(found).resolve().parent
 
 
 class Postgres:

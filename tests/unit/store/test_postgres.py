@@ -42,6 +42,7 @@ def upgrade():
 """
 
 
+@pytest.mark.filterwarnings("ignore:Column .* primary key")  # the values of an insert come with each call
 def test_postgresql_takes_every_prepared_statement() -> None:
     modules = [importlib.import_module(one.name) for one in pkgutil.walk_packages(rmctl.store.__path__, "rmctl.store.")]
     found = {f"{m.__name__}.{name}": one for m in modules for name, one in vars(m).items() if type(one) is Statement}

@@ -1,0 +1,129 @@
+"""B16: the store on PostgreSQL, with one server and with three, beside SQLite, the bare driver and procrastinate."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from functools import cache, partial
+from multiprocessing import get_context
+from pathlib import Path
+
+import psycopg
+
+from benchmarks.__main__ import configure_like_server
+from benchmarks.cycle import DOCUMENT, Instant, OneEffect
+from benchmarks.figures import Figure, interleaved
+from benchmarks.peers import Peer, peer
+from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.runtime.manager import Manager
+from rmctl.controllers.runtime.membership import Membership
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.cluster.servers import Server
+from rmctl.store.cluster.store import SharedStore
+from rmctl.store.db import meta
+from rmctl.store.notifications import ResourceWritten
+from rmctl.store.store import Store, notes_of
+from tests.support import postgres
+
+ROUNDS = 5
+CALLERS = 16
+WRITES = 100
+"""Of each caller in a round."""
+CYCLES = 300
+"""Of all servers in a round."""
+UPSERT = "INSERT INTO meta VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
+
+
+class Reconciler:
+    """The store and the manager of one server."""
+
+    def __init__(self, url: str, folder: Path) -> None:
+        environment, membership = Threads(), None
+        self.store = postgres.open_store(url, folder, environment) if url else Store.open(folder, environment)
+        if isinstance(self.store, SharedStore):
+            own = Server(self.store.server, folder.name, "", "", environment.now())
+            membership = Membership(self.store, environment, own)
+        self._names = (f"{folder.name}-{number}" for number in itertools.count())
+        self._open: set[str] = set()
+        self._done = environment.signal()
+        self.store.subscribe(self._count)
+        kinds = {"pool": OneEffect()}
+        Manager(self.store, environment, kinds, [Instant()], effect_workers=32, membership=membership).start()
+
+    def _count(self, notes: list[object]) -> None:
+        self._open -= {one.resource.name for one in notes_of(notes, ResourceWritten) if one.resource.status.node_count}
+        self._done.set()
+
+    def run(self, cycles: int) -> int:
+        """Create resources, and wait until each is ready: two passes and an effect, by whichever server."""
+        names = list(itertools.islice(self._names, cycles))
+        self._open.update(names)
+        self.store.write(lambda tx: [resources.create(tx, Ref("pool", name), DOCUMENT) for name in names])
+        while self._open:
+            self._done.wait()
+            self._done.clear()
+        return cycles
+
+
+_reconciler = cache(Reconciler)
+
+
+def _run(url: str, folder: Path, cycles: int) -> int:
+    return _reconciler(url, folder).run(cycles)
+
+
+def _servers(stack: ExitStack, url: str, folder: Path, count: int) -> Callable[[], int]:
+    """Start a process for each server. Returns a round of all together."""
+    start = partial(ProcessPoolExecutor, 1, get_context("spawn"), configure_like_server)
+    processes = {folder / f"s{number}": stack.enter_context(start()) for number in range(count)}
+
+    def work() -> int:
+        rounds = [process.submit(_run, url, own, CYCLES // count) for own, process in processes.items()]
+        return sum(one.result() for one in rounds)
+
+    work()
+    return work
+
+
+def _callers(write: Callable[[int, int], object]) -> int:
+    with ThreadPoolExecutor(CALLERS) as pool:
+        list(pool.map(lambda caller: [write(caller, number) for number in range(WRITES)], range(CALLERS)))
+    return CALLERS * WRITES
+
+
+def _writes(url: str, folder: Path) -> Figure:
+    with ExitStack() as stack:
+        store = stack.enter_context(closing(postgres.open_store(url, folder, Threads())))
+        drivers = [stack.enter_context(psycopg.connect(url, autocommit=True)) for _ in range(CALLERS)]
+        raw, ours = interleaved(
+            ROUNDS,
+            lambda: _callers(lambda caller, value: drivers[caller].execute(UPSERT, (f"raw{caller}", str(value)))),
+            lambda: _callers(lambda caller, value: store.write(lambda tx: meta.put(tx, f"own{caller}", value))),
+        )
+    text = f"{ours / raw:.2f} × ({ours:.0f} of {raw:.0f} writes/s)"
+    return Figure(f"B16 {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
+
+
+def measure() -> Iterator[Figure]:
+    with ExitStack() as stack:
+        database = stack.enter_context(closing(postgres.Postgres()))
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        yield _writes(database.create(), folder / "writes")
+        sides = {
+            "SQLite": _servers(stack, "", folder / "file", 1),
+            "one server": _servers(stack, database.create(), folder / "one", 1),
+            "three servers": _servers(stack, database.create(), folder / "three", 3),
+        }
+        (folder / "url").write_text(database.create())
+        other = stack.enter_context(peer("procrastinate", folder))
+        if isinstance(other, Peer):
+            sides[f"procrastinate {other.version}"] = lambda: other.work(CYCLES)
+        else:
+            yield Figure("B16 procrastinate", f"not measured: {other}", "", None)
+        rates = interleaved(ROUNDS, *sides.values())
+    for name, rate in zip(sides, rates, strict=True):
+        yield Figure("B16 cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)
