@@ -7,11 +7,13 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from functools import cache
 from pathlib import Path
 
+import psutil
 import psycopg
 
 from rmctl.store.cluster.clock import DatabaseClock
@@ -117,3 +119,8 @@ def url_of(folder: Path) -> str:
 def open_store(url: str, folder: Path, environment: Environment, migrations: Path | None = None) -> PostgresStore:
     """The store goes by the clock of the environment, not by that of the database."""
     return PostgresStore.connect(url, folder, environment, DatabaseClock(time.monotonic, 0.0), migrations)
+
+
+if __name__ == "__main__":  # for the pages: prints the URL of a database that lasts as long as the process PID
+    print(shared().create(), flush=True)
+    psutil.Process(int(sys.argv[1])).wait()

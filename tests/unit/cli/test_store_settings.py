@@ -1,0 +1,45 @@
+"""The settings of a server on PostgreSQL, and the addresses that an agent gets for several servers."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.agent.errors import SettingsRefused
+from rmctl.agent.server.connection import targets
+from rmctl.cli.server.settings import read
+from rmctl.resources.validation import Invalid
+
+EXPECTED = "settings.store: expected postgresql://USER@HOST/DATABASE, got "
+
+
+@pytest.mark.parametrize(
+    ("settings", "start"),
+    [
+        ({"store": "mysql://me:quince@db/fleet"}, EXPECTED + '"mysql…"'),
+        ({"store": "password=quince"}, EXPECTED + '"password…"'),
+        ({"store": "postgresql:///fleet", "workflows": {"engine": "dbos"}}, 'settings.workflows.engine: "dbos" keeps'),
+        ({"peerAddress": "one"}, 'settings.peerAddress: "one" is not HOST:PORT'),
+    ],
+)
+def test_a_bad_setting_is_named_without_its_password(settings: dict, start: str) -> None:
+    with pytest.raises(Invalid) as invalid:
+        read({"data": "data", **settings}, environment={})
+    (error,) = map(str, invalid.value.errors)
+    assert (error[: len(start)], "quince" in error) == (start, False)
+
+
+@pytest.mark.parametrize(
+    ("given", "names"),
+    [
+        ("one:1, tls://two:2", ["one:1", "two:2"]),
+        ("unix:/a,unix:/b,three:3", ["unix:/a", "unix:/b", "three:3"]),
+        ("unix:/a,b/agents.sock", ["unix:/a%2Cb/agents.sock"]),
+    ],
+)
+def test_commas_separate_servers_but_not_the_parts_of_a_path(given: str, names: list[str]) -> None:
+    assert [target.name for target in targets(given)] == names
+
+
+def test_one_bad_address_among_several_is_named() -> None:
+    with pytest.raises(SettingsRefused, match='"two" is neither'):
+        targets("one:1,two")
