@@ -16,8 +16,8 @@ from rmctl.resources.records.workflow_run import ACTIVE, FINAL, Completion, RunR
 from rmctl.resources.resource import Resource
 from rmctl.store import events, pauses, queue, resources
 from rmctl.store.db.tables import resources as resources_table
+from rmctl.store.db.tables import servers, workflow_steps
 from rmctl.store.db.tables import workflow_runs as table
-from rmctl.store.db.tables import workflow_steps
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import shortened
 from rmctl.store.errors import EffectMismatch
@@ -244,7 +244,8 @@ def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | 
     if run.engine != engine and not (new and run.engine is None):
         return None
     values = {"state": "running", "epoch": run.epoch + 1, "engine": engine, "error": None}
-    free = (table.c.state == "pending") | table.c.server.is_(None) | (table.c.server == tx.server)
+    other = select(servers.c.id).where(servers.c.id == table.c.server, servers.c.id != tx.server)
+    free = (table.c.state == "pending") | ~other.exists()
     if not tx.write(update(table).where(table.c.run_id == run_id, free).values(server=tx.server, **values)).rowcount:
         return None
     return replace(run, **values)  # type: ignore[arg-type]

@@ -80,6 +80,7 @@ def join(
         words += [flag, value] if value else []
     doors = [str(door) for door in answer.get("agents") or ()]
     server = next((door for door in doors if not door.startswith("unix:")), doors[0] if doors else "")
+    server = ",".join(answer.get("servers", ())) or server
     words += ["--server", server] if server else []
     command = f"RM_JOIN_TOKEN={shlex.quote(str(answer['token']))} {shlex.join(words)}"
     if form:

@@ -79,7 +79,14 @@ def leave(tx: Tx) -> None:
 
 
 def trim(tx: Tx) -> None:
-    """Delete the servers that were lost long ago, and the commits that all others have read."""
+    """Delete the servers that were lost long ago, and the commits that all others have read.
+
+    A lost server may have woken for a moment, and taken a node or a run. Those have no time limit of their own.
+    """
+    for server in list_all(tx):
+        if server.lost_at is not None:
+            workflow_runs.release_of(tx, server.id)
+            streams.release_of(tx, server.id)
     tx.write(delete(table).where(table.c.lost_at < tx.now - KEPT_SECONDS))
     commits.trim(tx, min(server.position for server in list_all(tx)))
 

@@ -85,7 +85,10 @@ def keep_disconnected(tx: Tx) -> None:
 def release_of(tx: Tx, server: str) -> None:
     """Disconnect the nodes of a server. Their silence counts from now, since nobody could hear them."""
     served = select(table.c.node).where(table.c.server == server)
-    for node in tx.execute(served.order_by(table.c.node)).scalars().all():
+    nodes = tx.execute(served.order_by(table.c.node)).scalars().all()
+    if not nodes:
+        return
+    for node in nodes:
         tx.notify(StreamOwned(node, None))
         if resources.contains(tx, Ref("node", node)):
             queue.enqueue(tx, Ref("node", node))

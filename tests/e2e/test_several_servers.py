@@ -42,6 +42,7 @@ def test_the_fleet_outlives_a_killed_server_a_hung_one_and_a_crash_of_the_databa
         servers.start("a")
         servers.add_agent("box")
         servers.start("b")
+        assert servers.first.rmctl("node", "join", "next").out.count("agents.sock") == 2
         watch = Watch(servers, "b")
         run("first", "b")
         servers.kill("a")

@@ -22,6 +22,7 @@ from rmctl.resources.selectors import KEY, VALUE
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
+from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 
 MAX_SECONDS = 7 * 86400.0
@@ -73,6 +74,9 @@ class JoinTokenRoutes:
             "nodeExists": exists,
             "expiresAt": expires,
         }
+        if self._services.store.server:
+            running = await self._threads.read(servers.list_live)
+            document["servers"] = sorted({server.address for server in running if server.address})
         return messages.json_response({**document, "agents": list(self._services.server.agents)}, 201)
 
 

@@ -214,6 +214,14 @@ def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(
     assert (calls, len(claim(b, clock)), b.write(lambda tx: nodes.facts(tx, "box").connected)) == ([], 1, False)
 
 
+def test_a_lost_server_keeps_no_node_that_it_takes_later(a, b, clock) -> None:
+    _, other = join(a, clock), join(b, clock)
+    outlive(other, clock)
+    hello(a, 1)
+    other.renew()
+    assert b.write(lambda tx: streams.find_server(tx, "box")) is None
+
+
 def test_no_server_is_lost_because_the_database_was_away(a, b, clock) -> None:
     first, _ = join(a, clock), join(b, clock)
     clock.time += 100
