@@ -12,7 +12,7 @@ from pathlib import Path
 from rmctl.agent.jobs.masking import needles
 from rmctl.agent.order import Order
 from rmctl.agent.shim.files import PRIVATE_FILE
-from rmctl.agent.shim.output import DELETED, numbers
+from rmctl.agent.shim.output import DELETED, TIMES_SECONDS, numbers
 from rmctl.resources.canonical_json import Document
 
 PART_BYTES = 1024 * 1024
@@ -171,12 +171,8 @@ def _find_time(files: list[LogFile], since: float) -> tuple[int, int]:
 
 
 def _offset_at(file: LogFile, since: float) -> int:
-    reached = 0
-    for offset, at in _times(file):
-        if at > since:
-            break
-        reached = offset
-    return reached
+    """The output between two notes was written within a second after the first, however late the second one is."""
+    return next((offset for offset, at in _times(file) if at > since - TIMES_SECONDS), file.bytes)
 
 
 def _times(file: LogFile) -> Iterator[tuple[int, float]]:

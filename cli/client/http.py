@@ -7,7 +7,9 @@ import os
 import socket
 import ssl
 from collections.abc import Callable, Generator, Mapping
+from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, RemoteDisconnected
+from io import BytesIO
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
@@ -110,6 +112,14 @@ class Client:
         return {name.lower(): text for name, text in response.headers.items()}
 
     def stream(
+        self, path: str, query: Mapping[str, str], *, left: Callable[[], float | None] = lambda: None
+    ) -> Generator[bytes, None, None]:
+        """As `stream_blocks`, line by line."""
+        with closing(self.stream_blocks(path, query, left=left)) as blocks:
+            for block in blocks:
+                yield from BytesIO(block)
+
+    def stream_blocks(
         self,
         path: str,
         query: Mapping[str, str],
@@ -117,9 +127,9 @@ class Client:
         left: Callable[[], float | None] = lambda: None,
         headers: dict[str, str] | None = None,
     ) -> Generator[bytes, None, None]:
-        """The lines of a streamed response, until the server ends it.
+        """A streamed response until the server ends it, in blocks of as many whole lines as have arrived.
 
-        `left` returns the seconds to wait for the next line. Raises TimeoutError after them, and Unreachable if the
+        `left` returns the seconds to wait for more. Raises TimeoutError after them, and Unreachable if the
         connection is lost. `headers` gets those of the response, by their names in lower case.
         """
         connection = self._connect()
@@ -130,7 +140,7 @@ class Client:
             if headers is not None:
                 headers.update({name.lower(): text for name, text in response.headers.items()})
             with response:
-                yield from self._stream_lines(connection, response, left)
+                yield from self._read_blocks(connection, response, left)
         finally:
             connection.close()
 
@@ -139,21 +149,28 @@ class Client:
             self._kept.close()
             self._kept = None
 
-    def _stream_lines(
+    def _read_blocks(
         self, connection: HTTPConnection, response: HTTPResponse, left: Callable[[], float | None]
     ) -> Generator[bytes, None, None]:
+        begun: list[bytes] = []
         while True:
             if connection.sock is not None:
                 connection.sock.settimeout(left())
             try:
-                line = response.readline()
+                data = response.read1(PART_BYTES)
             except TimeoutError:
                 raise
             except (OSError, HTTPException) as error:
                 raise self._connection_lost(error) from None
-            if not line:
-                return
-            yield line
+            if not data:
+                break
+            lines, newline, rest = data.rpartition(b"\n")
+            if newline:
+                yield b"".join((*begun, lines, newline))
+                begun.clear()
+            begun.append(rest)
+        if any(begun):
+            yield b"".join(begun)
 
     def _request_on_shared(
         self, method: str, target: str, body: object, content_type: str, patience: float = ANSWER_SECONDS

@@ -154,12 +154,12 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
     """Print output as it arrives, and say what is missing of it."""
     headers: dict[str, str] = {}
     empty = True
-    for line in stream_output(session, path, query, headers):
-        if isinstance(line, int):
-            warn(_gap(line))
+    for part in stream_output(session, path, query, headers):
+        if isinstance(part, int):
+            warn(_gap(part))
             continue
         empty = False
-        _write_log(line.decode("utf-8", "backslashreplace"))
+        _write_log(part.decode("utf-8", "backslashreplace"))
         if "follow" in query:
             sys.stdout.flush()
     missing = headers.get("rmctl-log-missing") or headers.get("rmctl-log-stored")

@@ -23,6 +23,8 @@ def safe(text: str) -> str:
 
 def safe_lines(text: str) -> str:
     """As `safe`, with line ends and tabs kept."""
+    if text.replace("\n", " ").replace("\t", " ").isprintable():
+        return text
     return "\n".join("\t".join(map(safe, line.split("\t"))) for line in text.split("\n"))
 
 

@@ -19,7 +19,7 @@ def fleet() -> Iterator[Fleet]:
 
 
 def begin(fleet: Fleet, *words: str) -> subprocess.Popen[str]:
-    command = [*COMMAND, "run", *words]
+    command = ["env", "--default-signal=INT", *COMMAND, "run", *words]  # a shell's background jobs ignore it
     return subprocess.Popen(
         command,
         env=fleet.environment,

@@ -66,6 +66,8 @@ def test_all_attempts_follow_each_other(fleet: Fleet) -> None:
     titles = [line for line in lines if line.startswith("[rmctl: attempt ")]
     assert [title.split(",")[0] for title in titles] == ["[rmctl: attempt 1 on mybox", "[rmctl: attempt 2 on mybox"]
     assert len(lines) == 2 * (LINES + 1) + 2
+    ends = fleet.rmctl("logs", JOB, "--all", "--tail", "1").out.splitlines()
+    assert ends == [titles[0], "the password is ***", titles[1], "the password is ***"]
 
 
 def test_the_output_says_how_much_of_it_was_removed(fleet: Fleet) -> None:
@@ -147,3 +149,13 @@ def test_a_follower_goes_on_with_the_next_attempt(fleet: Fleet) -> None:
         assert follower.stdout is not None
         assert [follower.stdout.readline() for _ in range(2)] == ["attempt 1\n", "attempt 2\n"]
         follower.terminate()
+
+
+def test_the_output_of_two_nodes_is_joined(fleet: Fleet) -> None:
+    fleet.agent("other", "--capacity", "1")
+    for node in ("other", "mybox"):
+        apply(fleet, "mover", f"print('on {node}')", node=node)
+        ended = f"--for=jsonpath={{.status.lastExit.node}}={node}"
+        assert fleet.rmctl("wait", "job/mover/primary/main", ended).code == 0
+    assert fleet.rmctl("logs", "mover", "--all").out.splitlines()[1::2] == ["on other", "on mybox"]
+    assert fleet.rmctl("cordon", "other").code == 0  # the other tests expect their jobs on mybox

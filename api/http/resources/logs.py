@@ -117,8 +117,7 @@ class LogRoutes:
     async def _stream(
         self, order: ReadOutput, known: Known, sources: list[Source], wanted: Wanted
     ) -> AsyncGenerator[bytes, None]:
-        if len(sources) == 1:
-            order = replace(order, last_lines=wanted.last_lines, last_bytes=wanted.last_bytes)
+        order = replace(order, last_lines=wanted.last_lines, last_bytes=wanted.last_bytes)
         reading = None
         for source in sources:
             if len(sources) > 1:

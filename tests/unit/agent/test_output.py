@@ -129,7 +129,8 @@ def test_output_is_found_by_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyP
         clock[0] = 1000.0 + second * 10
         one.write(b"%d\n" % second)
     assert text(tmp_path, since=1020.0) == b"2\n3\n4\n"
-    assert text(tmp_path, since=1015.0) == b"1\n2\n3\n4\n"
+    assert text(tmp_path, since=1015.0) == b"2\n3\n4\n"
+    assert text(tmp_path, since=1010.5) == b"1\n2\n3\n4\n", "times are noted once a second"
 
 
 def test_each_instance_has_files_of_its_own(tmp_path: Path):

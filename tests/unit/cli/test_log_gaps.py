@@ -32,3 +32,10 @@ def test_output_since_a_time_names_the_attempts_left_out(api: FakeApi, rmctl: Rm
     api.on(LOG, Answer("new\n", headers={"Rmctl-Log-Attempt": "3", "Rmctl-Log-Earlier": "true"}))
     line = "this is attempt 3 only; with the attempts before it: --all\n"
     assert rmctl("logs", "hello/web", "--since", "1d") == Ran(0, "new\n", line)
+
+
+def test_characters_and_gaps_survive_the_ends_of_blocks(api: FakeApi, rmctl: Rmctl) -> None:
+    lines = "€" * 500_000 + "\n" + "größe\n" * 100_000
+    api.on(LOG, lambda request: Answer(f"{lines}{request.query['gapMark']} 2048\n{lines}no newline"))
+    ran = rmctl("logs", "hello/web", "--all")
+    assert (ran.out == f"{lines}{lines}no newline", ran.err) == (True, missing("2.0 KiB"))
