@@ -12,13 +12,13 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import TOO_OLD, TOO_OLD_FOR_FILES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
-from rmctl.resources.records.images import DIGEST
+from rmctl.resources.records.images import DIGEST, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})/(tcp|udp|sctp)", re.ASCII)
 SAFE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}", re.ASCII)
 RUN_TIME = "RM_RUN_TIME"
-MEMBER = "RM_MEMBER"
 """The variable with the time at which a run by the clock was due."""
+MEMBER = "RM_MEMBER"
 ON_DISCONNECT = ("replace", "stop", "hold")
 LOG_MIB = 50
 """How much output of a job a node keeps if the job does not say."""
@@ -46,6 +46,7 @@ class Container:
     inner_ports: Mapping[str, int] = field(default_factory=dict)
     image_digest: str = ""
     """The version of the image that it has to be, if a registry still has it."""
+    entrypoint: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -123,7 +124,9 @@ def job_of(folder: str) -> tuple[str, str]:
 def from_document(document: Document) -> Order:
     probes = {name: _stored_probe(document[name]) for name in ("readiness", "liveness")}
     lists = {name: tuple(document.get(name, ())) for name in ("command", "ports", "devices")}
-    return Order(**(document | probes | lists | {"container": Container(**document.get("container", {}))}))
+    stored = document.get("container", {})
+    container = Container(**(stored | {"entrypoint": tuple(stored.get("entrypoint", ()))}))
+    return Order(**(document | probes | lists | {"container": container}))
 
 
 def _stored_probe(document: Document | None) -> Probe | None:
@@ -161,6 +164,7 @@ def from_wire(start: wire.Start) -> Order:
             dict(start.container.volumes),
             dict(start.container.inner_ports),
             start.container.image_digest,
+            tuple(start.container.entrypoint),
         ),
         log_mib=start.log_mib or LOG_MIB,
     )
@@ -203,7 +207,7 @@ def _check(order: Order) -> None:
         raise InvalidSpec("devices: ids must not contain a comma or a null character")
     if order.container.image_digest and not DIGEST.fullmatch(order.container.image_digest):
         raise InvalidSpec("container.image_digest: expected a digest such as sha256:…")
-    if any("\0" in text or ":" in text for pair in order.container.volumes.items() for text in pair):
+    if any(set(path + split_mode(source)[0]) & {"\0", ":"} for path, source in order.container.volumes.items()):
         raise InvalidSpec("container.volumes: must not contain a colon or a null character")
     if min(order.capacity_milli, order.cores, order.memory_mib, order.attempt) < 0:
         raise InvalidSpec("amounts and the attempt cannot be negative")

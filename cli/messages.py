@@ -4,6 +4,7 @@ from __future__ import annotations
 
 EMPTY = "empty manifest"
 TOP_LEVEL = "manifest must be an object or a List"
+COMPOSE_FILE = "a compose file is not a manifest; write each service as a job of a bundle: rmctl init bundle NAME"
 TOO_LARGE = "larger than {limit} bytes ({mib} MiB)"
 SPEC_TOO_LARGE = "spec is {size} bytes, limit is 1048576 (1 MiB)"
 

@@ -121,6 +121,15 @@ UNITS = {
 """What the numbers of a field count, by the end of its name."""
 PLAIN = ("a number", "an integer", "true or false")
 """The types whose fields hold no secrets, so that messages may repeat a wrong value."""
+_COMPOSE_FIELDS = {
+    "entrypoint": "container.entrypoint",
+    "environment": "env",
+    "healthcheck": "readiness",
+    "network_mode": "container.network",
+    "ports": "requirements.requiredHostPorts",
+    "volumes": "container.volumes",
+}
+"""The fields of a job, by their names in a compose file."""
 _LIMITS = {
     "greater_than": "must be > {gt:.10g}",
     "greater_than_equal": "must be >= {ge:.10g}",
@@ -237,7 +246,8 @@ def _rule_error(where: str, text: str, value: object) -> FieldError:
 
 
 def _unknown_field(model: type[BaseModel], fields: Sequence[int | str], where: str) -> FieldError:
-    near = _closest(str(fields[-1]), _field_names(model, fields[:-1]))
+    name, known = str(fields[-1]), _field_names(model, fields[:-1])
+    near = (_COMPOSE_FIELDS.get(name) if "container" in known else None) or _closest(name, known)
     return FieldError(where, f"unknown field {where}{f' (did you mean {near}?)' if near else ''}", unknown=True)
 
 

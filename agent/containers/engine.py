@@ -18,13 +18,17 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote, urlencode
 
+from rmctl.agent.containers.podman import translate_settings
+
 QUIET_SECONDS = 300.0
 """A call fails once the engine has sent nothing for so long. How long it takes in all is not limited."""
 MAX_MESSAGE = 500
 UNNAMED = "<none>"
 NOT_FOUND = 404
+PODMAN_API = "/libpod"
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 """Turns a call into a stream in both directions."""
+BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
 FRAME = struct.Struct(">B3xI")
 """Before each piece of output: whether it is of stdout or stderr, and its length."""
 
@@ -65,6 +69,10 @@ class Engine:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """The next call connects again."""
         self._connection.close()
 
     def cut(self) -> None:
@@ -169,7 +177,10 @@ class Engine:
 
     def create_container(self, name: str, settings: Mapping[str, Any]) -> None:
         """Create a container; `settings` are those of the API. Raises EngineError, also if the name is in use."""
-        self._ask("POST", "/containers/create", {"name": name}, settings)
+        if "DeviceRequests" in settings["HostConfig"] and self.is_podman():
+            self._ask("POST", f"{PODMAN_API}/containers/create", document=translate_settings(name, settings))
+        else:
+            self._ask("POST", "/containers/create", {"name": name}, settings)
 
     def start_container(self, name: str) -> None:
         """Repeating it changes nothing. Raises EngineError."""
@@ -191,10 +202,18 @@ class Engine:
         found = self._ask("GET", f"/containers/{name}/json")
         return _image_id(str(found.get("Image", ""))) if isinstance(found, dict) else ""
 
-    def follow_output(self, name: str, since: float = 0.0) -> Iterator[bytes]:
-        """The output of a container until it ends, from `since` (unix seconds) on. Raises EngineError."""
-        query = {"follow": "1", "stdout": "1", "stderr": "1", "since": f"{since:.9f}"}
-        yield from (data for _, data in self._frames(self._request("GET", f"/containers/{name}/logs", query)))
+    def attach(self, name: str) -> Iterator[bytes]:
+        """The output of a container from now until it ends. No other call can follow. Raises EngineError.
+
+        The container waits while its output is not read. If it has ended already, Docker never ends the stream.
+        """
+        answer = self._request("POST", f"/containers/{name}/attach", {"stream": "1", **BOTH_STREAMS}, UPGRADE)
+        return (data for _, data in self._frames(answer.fp))
+
+    def read_log(self, name: str, since: float) -> bytes:
+        """The output that the engine has kept, from `since` (unix seconds) on. Raises EngineError."""
+        answer = self._request("GET", f"/containers/{name}/logs", {"since": f"{since:.9f}", **BOTH_STREAMS})
+        return b"".join(data for _, data in self._frames(answer))
 
     def execute(self, name: str, command: Sequence[str], given: bytes = b"") -> Generator[tuple[int, bytes], None, int]:
         """Run a command in a running container. Yields its output, each with 1 for stdout or 2 for stderr.
@@ -258,6 +277,8 @@ class Engine:
         target = f"{quote(path)}?{urlencode(query or {})}"
         try:
             prefix = self._greet()
+            if path.startswith(PODMAN_API):
+                prefix = f"/v{self._podman}"
             body = None if document is None else json.dumps(document).encode()
             kind = {} if body is None else {"Content-Type": "application/json"}
             self._connection.request(method, prefix + target, body, {**kind, **(headers or {})})

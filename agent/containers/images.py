@@ -99,7 +99,6 @@ class Images:
         self._changed = changed
         self.version = ""
         """The engine's; empty if there is none."""
-        self.is_podman = False
         self._environment = environment
         self._now = now
         self._images: tuple[Image, ...] = ()
@@ -280,9 +279,7 @@ class Images:
         """An engine that fails changes nothing; without one there are no images."""
         path = self.find_socket()
         try:
-            version, self.is_podman, images = (
-                ("", False, ()) if path is None else await _call(Engine(path, LIST_SECONDS), _look)
-            )
+            version, images = ("", ()) if path is None else await _call(Engine(path, LIST_SECONDS), _look)
         except EngineError as error:
             if str(error) != self._problem:
                 log.warning("cannot list the images of this node", reason=str(error))
@@ -309,8 +306,8 @@ class Images:
         return await _call(Engine(path), work)
 
 
-def _look(engine: Engine) -> tuple[str, bool, tuple[Image, ...]]:
-    return engine.version(), engine.is_podman(), engine.list_images()
+def _look(engine: Engine) -> tuple[str, tuple[Image, ...]]:
+    return engine.version(), engine.list_images()
 
 
 def _is_socket(path: Path) -> bool:

@@ -16,12 +16,14 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from rmctl.agent.containers.engine import Engine, EngineError, Unreachable
+from rmctl.agent.containers.output import Relay
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boottime, marker, members
 from rmctl.resources.records.exits import ENGINE_RESTARTED
@@ -32,6 +34,9 @@ LOG_BYTES = 10 * 1024 * 1024
 PAUSE_SECONDS = 0.5
 FAILED = 125
 """The exit code if the container cannot be run, as that of `docker run`."""
+KILLED = 128 + signal.SIGKILL
+NOT_STARTED = ("created", "configured", "initialized")
+"""The states of a container before its start, in Docker and in Podman."""
 MIB = 1024 * 1024
 
 
@@ -71,23 +76,25 @@ class Runner:
         self._settings: Mapping[str, Any] = order["container"]
         self._stopping = threading.Event()
         self._was_away = False
-        self._passed = 0
-        """How many bytes of output have been passed on."""
+        self._relay = Relay(partial(_write, 1))
 
     def run(self) -> int:
         """Run the container to its end, remove it, and return its exit code. Raises EngineError."""
         give_up_at = None
         while True:
             try:
-                with Engine(self._socket, None) as engine:
-                    if not self._started.exists():
-                        self._start(engine)
+                with Engine(self._socket, None) as engine, Engine(self._socket, None) as attached:
+                    fresh = None if self._started.exists() else self._start(engine, attached)
+                    stream, written = self._rejoin(engine, attached) if fresh is None else (fresh, b"")
                     give_up_at = None
-                    self._pass_output(engine)
-                    state = engine.find_container(self._name)
-                    if state is None:
-                        raise EngineError(f"container {self._name} was removed")
-                    if not state.get("Running"):
+                    if engine.is_podman():  # it closes idle connections; with Docker, a lost one reveals a restart
+                        engine.close()
+                    self._relay.follow(stream, written)
+                    state = self._state(engine)
+                    if fresh is not None and _runs(state):  # the engine may note the end after that of the output
+                        time.sleep(PAUSE_SECONDS)
+                        state = self._state(engine)
+                    if not _runs(state):
                         self.explain(self._cause(engine, state))
                         engine.remove_container(self._name)
                         return int(state.get("ExitCode", FAILED))
@@ -119,35 +126,56 @@ class Runner:
             with suppress(OSError):  # the reason is for people
                 replace_json(self._reason, {"reason": cause})
 
-    def _start(self, engine: Engine) -> None:
-        if self._stopping.is_set():
-            raise EngineError("stopped before its container was created")
-        if engine.find_container(self._name) is None:
+    def _start(self, engine: Engine, attached: Engine) -> Iterator[bytes] | None:
+        """Start the container, and return its output. None if an earlier try has started it: it must not run twice."""
+        state, stream = engine.find_container(self._name), None
+        if state is None:
+            if self._stopping.is_set():
+                raise EngineError("stopped before its container was created")
             for volume, labels in self._volumes.items():
                 engine.create_volume(volume, labels)
             engine.create_container(self._name, self._settings)
-        engine.start_container(self._name)
-        if self._stopping.is_set():  # the stop may have come before the container existed
-            engine.stop_container(self._name, self._grace)
+        if state is None or state.get("Status") in NOT_STARTED:
+            stream = attached.attach(self._name)
+            engine.start_container(self._name)
+        if self._stopping.is_set():  # the stop may have come before the container ran
+            threading.Thread(target=self.stop, daemon=True).start()
         replace_json(self._started, {"started": boottime(), "socket": str(self._socket)})
+        return stream
+
+    def _rejoin(self, engine: Engine, attached: Engine) -> tuple[Iterator[bytes], bytes]:
+        """Pass on the output that was missed. Returns the further output, and the part that it may repeat.
+
+        The log is read before and after attaching, so that this part is short and nothing lies between the two.
+        """
+        read_log = partial(engine.read_log, self._name)
+        stream: Iterator[bytes] = iter(())
+        if _runs(self._state(engine)):
+            self._relay.catch_up(read_log)
+            with suppress(EngineError):  # Podman refuses once the container stops
+                further = attached.attach(self._name)
+                stream = further if _runs(self._state(engine)) else stream
+        return stream, self._relay.catch_up(read_log)
+
+    def _state(self, engine: Engine) -> Mapping[str, Any]:
+        state = engine.find_container(self._name)
+        if state is None:
+            raise EngineError(f"container {self._name} was removed")
+        return state
 
     def _cause(self, engine: Engine, state: Mapping[str, Any]) -> str:
         """Why the container has ended, if it did not end by itself."""
+        limit = self._settings["HostConfig"]["Memory"] // MIB
         if state.get("OOMKilled"):
-            return f"out of memory ({self._settings['HostConfig']['Memory'] // MIB} MiB)"
+            return f"out of memory ({limit} MiB)" if limit else "out of memory"
+        if limit and state.get("ExitCode") == KILLED and engine.is_podman():  # it does not always notice the cause
+            return f"killed, probably out of memory ({limit} MiB)"
         return ENGINE_RESTARTED if self._was_away and not engine.keeps_containers() else ""
 
-    def _pass_output(self, engine: Engine) -> None:
-        """Pass the output on until the container ends. After a break the engine's log is read again from its start.
 
-        A log that has been rotated since is read from now on.
-        """
-        left = self._passed if self._passed < LOG_BYTES else 0
-        for data in engine.follow_output(self._name, time.time() if self._passed >= LOG_BYTES else 0.0):
-            new = data[left:]
-            left = max(left - len(data), 0)
-            self._passed += len(new)
-            _write(1, new)
+def _runs(state: Mapping[str, Any]) -> bool:
+    """Podman does not count a container as running during its stop grace."""
+    return bool(state.get("Running")) or state.get("Status") == "stopping"
 
 
 def clear(socket: Path, name: str) -> None:

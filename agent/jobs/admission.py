@@ -11,6 +11,7 @@ from pathlib import Path
 from rmctl.agent.errors import NO_CAPACITY, NO_RUNTIME, NOT_SHARED, PORT_TAKEN, Refusal
 from rmctl.agent.order import Order
 from rmctl.resources.quantities import plain
+from rmctl.resources.records.images import split_mode
 
 PORT_KINDS = {
     "tcp": (socket.SOCK_STREAM, 0),
@@ -51,7 +52,8 @@ def admit(order: Order, node: NodeResources, alive: Sequence[Order], *, has_engi
 def resolve_shares(order: Order, shares: Sequence[Path]) -> Order:
     """The order with the real path of each folder of this node. Raises Refusal if the agent does not share one."""
     volumes = dict(order.container.volumes)
-    for path, source in volumes.items():
+    for path, given in volumes.items():
+        source, mode = split_mode(given)
         if not source.startswith("/"):
             continue
         real = Path(source).resolve()
@@ -59,7 +61,7 @@ def resolve_shares(order: Order, shares: Sequence[Path]) -> Order:
             raise Refusal(NOT_SHARED, f"container.volumes: this node does not share {source}; {SHARE} {source}")
         if not real.is_dir():
             raise Refusal(NOT_SHARED, f"container.volumes: {source} is not a folder of this node")
-        volumes[path] = str(real)
+        volumes[path] = f"{real}{mode}"
     return replace(order, container=replace(order.container, volumes=volumes))
 
 

@@ -13,7 +13,7 @@ from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.launch import ROOT, START
 from rmctl.agent.order import Order
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.records.images import JOB_FOLDER
+from rmctl.resources.records.images import JOB_FOLDER, split_mode
 
 CODE = """\
 import sys
@@ -73,15 +73,16 @@ def volume_name(order: Order, name: str) -> str:
 def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], address: str) -> Document:
     """The container as the engine's API describes it, without its image."""
     chosen = order.container
-    volumes = {path: name if name[0] == "/" else volume_name(order, name) for path, name in chosen.volumes.items()}
-    all_binds = [*binds, *(f"{source}:{path}" for path, source in volumes.items())]
-    inner = {port: _inner(order, port) for port in order.ports}
+    all_binds = [*binds, *(_bind(order, path, source) for path, source in chosen.volumes.items())]
+    bindings: dict[str, list[Document]] = {}
+    for port in order.ports:
+        bindings.setdefault(_inner(order, port), []).append(_binding(port, address))
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
-        "ExposedPorts": {port: {} for port in inner.values()},
+        "ExposedPorts": {port: {} for port in bindings},
         "HostConfig": {
             "Binds": all_binds,
-            "PortBindings": {port: [_binding(outer, address)] for outer, port in inner.items()},
+            "PortBindings": bindings,
             "Memory": order.memory_mib * 1024 * 1024,
             "LogConfig": LOG,
         },
@@ -92,12 +93,21 @@ def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], addr
         settings["HostConfig"]["NetworkMode"] = chosen.network
     if chosen.user:
         settings["User"] = chosen.user
+    if chosen.entrypoint:
+        settings["Entrypoint"] = list(chosen.entrypoint)
     if order.command:
         settings["Cmd"] = list(order.command)
     if order.working_dir != ".":
         absolute = order.working_dir.startswith("/")
         settings["WorkingDir"] = order.working_dir if absolute else f"{JOB_FOLDER}/{order.working_dir}"
     return settings
+
+
+def _bind(order: Order, path: str, source: str) -> str:
+    if not source.startswith("/"):
+        return f"{volume_name(order, source)}:{path}"
+    folder, mode = split_mode(source)
+    return f"{folder}:{path}{mode}"
 
 
 def _inner(order: Order, port: str) -> str:

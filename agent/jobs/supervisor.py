@@ -302,10 +302,6 @@ class Supervisor:
         env = self._environment(order, secrets)
         alive = [instance.order for instance in self._by_id.values() if instance.facts.alive]
         admit(order, self._resources, alive, has_engine=bool(order.image and self._images.find_socket()))
-        if order.image and self._images.is_podman and environment.gpus_of(order.devices):
-            raise Refusal(
-                NO_RUNTIME, f"image {order.image}: Podman passes no GPUs on over Docker's API; install Docker"
-            )
         return env
 
     async def _launch(self, instance: JobInstance, given: Prepared) -> Outcome:

@@ -294,6 +294,7 @@ def _container(command: StartJob) -> wire.Container:
     return wire.Container(
         network=given.network or "",
         user=given.user or "",
+        entrypoint=given.entrypoint or (),
         volumes=given.volumes,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         login=command.login,

@@ -1376,6 +1376,7 @@ class Container(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     ALWAYS_PULL_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
+    ENTRYPOINT_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host; empty leaves it to the engine."""
     user: _builtins.str
@@ -1388,11 +1389,17 @@ class Container(_message.Message):
     """The version of the image that earlier instances of this run had. If no registry has it any more, the tag counts."""
     @_builtins.property
     def volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By path inside of the container: the name of a volume, or the absolute path of a folder that the agent shares."""
+        """By path inside of the container: the name of a volume, or the absolute path of a folder that the agent shares.
+        A folder that ends in `:ro` is read-only.
+        """
 
     @_builtins.property
     def inner_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """By the entry of `ports`: the number inside of the container, if it is another one."""
+
+    @_builtins.property
+    def entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Replaces the entry point of the image, and with it the command of the image."""
 
     def __init__(
         self,
@@ -1404,10 +1411,11 @@ class Container(_message.Message):
         login: _builtins.str = ...,
         always_pull: _builtins.bool = ...,
         image_digest: _builtins.str = ...,
+        entrypoint: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "network", b"network", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "network", b"network", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

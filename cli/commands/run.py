@@ -248,6 +248,8 @@ class Output:
 
 def _exit_code(job: Document) -> int:
     last = status(job).get("lastExit") or {}
+    if "out of memory" in last.get("reason", ""):
+        say(f"rmctl: {last['reason']}; --memory sets the limit")
     if last.get("signal"):
         say(f"rmctl: the command was killed by {signal_name(last['signal'])}")
         return 128 + int(last["signal"])

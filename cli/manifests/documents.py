@@ -116,6 +116,8 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
             yield from _resources(source, lines, parsed, item, step(step(base, "items"), index))
         return
     flat = "kind" not in value and "bundleId" in value
+    if "services" in value and not value.keys() & {"kind", "bundleId"}:
+        raise _bad_field(source, lines, parsed, step(base, "services"), messages.COMPOSE_FILE)
     document = _convert_flat_bundle(source, lines, parsed, value, base) if flat else value
     size = len(json.dumps(document.get("spec"), separators=(",", ":"), ensure_ascii=False).encode())
     if size > MAX_SPEC_BYTES:

@@ -14,7 +14,7 @@ from rmctl.resources.kinds.job_files import Files, ReloadSignal
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
-from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER
+from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER, split_mode
 
 PORT = re.compile(r"([0-9]{1,5})(\+?)(?::([0-9]{1,5}))?/(tcp|udp|sctp)", re.ASCII)
 MOST_JOBS = 64
@@ -141,7 +141,7 @@ def _inside(value: str) -> str:
 
 def _volumes(value: dict[str, str]) -> dict[str, str]:
     for path, source in value.items():
-        for folder in (path, source) if source.startswith("/") else (path,):
+        for folder in (path, split_mode(source)[0]) if source.startswith("/") else (path,):
             if not folder.startswith("/") or ".." in folder.split("/") or set(folder) & {"\0", ":"}:
                 raise ValueError(f'"{folder}" is not an absolute path without ".." and ":"')
         if path.rstrip("/") in ("", JOB_FOLDER, SOCKET_FOLDER):
@@ -175,15 +175,17 @@ Parameter = PlainText | Bool | Int | Number
 WorkingDir = Annotated[Text, AfterValidator(_inside)]
 OnFailure = Literal["preferSpare", "avoidSpare", "drop"]
 NOT_SUPPORTED = Field(json_schema_extra={"deprecated": True})
+"""Marks a field that stored resources may have and new manifests may not."""
 NO_CONTAINER = "is not supported; name the image alone, as in image: nginx:1.27"
-NO_USER = "jobs run as the user of their agent; remove the field, or run the agent as this user"
+NO_USER = (
+    "jobs run as the user of their agent, and images as container.user; remove the field, or run the agent as this user"
+)
 NO_SCHEDULE = 'write schedule: {cron: "0 3 * * *"} into the entry of the job'
 REFUSED_FIELDS = {
     **dict.fromkeys(("containerimage", "containers"), NO_CONTAINER),
     **dict.fromkeys(("runas", "runasuser", "user"), NO_USER),
     **dict.fromkeys(("schedules", "cron", "cronschedule"), NO_SCHEDULE),
 }
-"""Marks a field that stored resources may have and new manifests may not: see `manifest_rules.py`."""
 
 
 class SecretKey(Frozen):
@@ -213,6 +215,7 @@ class Probe(Frozen):
 class Container(Frozen):
     """How the container of an `image` runs. `volumes` has names, or folders of the node, by path in the container."""
 
+    entrypoint: Command | None = None
     login: SecretKey | None = None
     pull: Literal["ifMissing", "always"] = "ifMissing"
     network: Literal["bridge", "host"] | None = None

@@ -56,3 +56,9 @@ def registry_of(reference: str) -> str:
     """The host of the registry, with its port; `docker.io` if the reference names none."""
     first, slash, _ = short_reference(reference).partition("/")
     return first if slash and (first == "localhost" or "." in first or ":" in first) else HUB[-1]
+
+
+def split_mode(source: str) -> tuple[str, str]:
+    """`/var/log` and `:ro` of a folder that is mounted read-only. The mode of any other is empty."""
+    folder = source.removesuffix(":ro")
+    return folder, source[len(folder) :]

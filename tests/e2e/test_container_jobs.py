@@ -312,6 +312,11 @@ def test_an_image_runs_on_the_node_with_an_engine_and_outlives_the_agent(shop: S
     assert lines.index(f"remove {first}") < lines.index(f"start {second}"), "never two at a time"
 
 
+def test_output_is_whole_although_the_log_of_the_engine_overflows(shop: Shop, site: Site) -> None:
+    ran = shop.fleet.rmctl("run", "--image", f"{site.registry}/shell:1", "--", "busybox", "seq", "500000")
+    assert (ran.code, ran.out == "".join(f"{number}\n" for number in range(1, 500_001))) == (0, True), ran.err
+
+
 def test_a_wrong_tag_interrupts_nothing_and_can_be_undone(shop: Shop, site: Site) -> None:
     manifest = shop.manifest(f"{site.registry}/shell:1")
     assert shop.apply(manifest).code == 0

@@ -73,6 +73,14 @@ def test_a_repeated_start_finds_the_first_container(tmp_path: Path) -> None:
     assert "POST create" not in docker.calls
 
 
+def test_a_repeated_start_does_not_run_a_container_again_that_has_ended(tmp_path: Path) -> None:
+    docker = FakeDocker()
+    docker.containers["i1"] = {"Running": False, "Status": "exited", "ExitCode": 3}
+    docker.ended.set()
+    with served(docker, tmp_path / "s"):
+        assert (a_runner(tmp_path).run(), "POST start" in docker.calls) == (3, False)
+
+
 def test_a_stop_waits_for_the_engine(tmp_path: Path) -> None:
     docker = FakeDocker()
     with ThreadPoolExecutor(2) as threads:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from tests.support.container_engine import PASSWORD, USER, Site, an_engine, runn
 
 pytestmark = pytest.mark.anyio
 world = container_engine.world
+GPUS = [f"GPU-7c1e2f3a-1111-2222-3333-44445555666{index}" for index in range(2)]
 
 
 @pytest.fixture(scope="module")
@@ -152,3 +154,54 @@ async def test_the_login_of_the_job_opens_a_private_registry_and_is_stored_nowhe
     assert ended.code == 0
     files = [path for path in (world.folder / "node-a").rglob("*") if path.is_file()]
     assert [path for path in files if PASSWORD.encode() in path.read_bytes()] == []
+
+
+async def test_a_job_replaces_the_entry_point_and_mounts_a_folder_read_only(world: World, site: Site, tmp_path: Path):
+    await world.agent(engine=f"unix:{site.socket}", shares=[str(tmp_path)])
+    chosen = {"entrypoint": ["sh", "-c"], "volumes": {"/mnt": f"{tmp_path}:ro"}}
+    job = world.job(image=f"{site.registry}/shell:1", command=["busybox touch /mnt/new; true"], container=chosen)
+    assert await output(world, job) == "touch: /mnt/new: Read-only file system"
+
+
+async def test_a_container_that_exceeds_its_memory_says_so(world: World, site: Site):
+    await world.agent(engine=f"unix:{site.socket}")
+    job = a_job(
+        world, site, "busybox dd if=/dev/zero of=/dev/null bs=200M count=1", requirements={"requiredMemoryMiB": 20}
+    )
+    await start(world, job)
+    ended = await world.state(job, "exited")
+    assert (ended.code, ended.reason.removeprefix("killed, probably ")) == (137, "out of memory (20 MiB)")
+
+
+async def test_podman_gives_a_container_its_gpu_and_all_other_settings(world: World, site: Site, tmp_path: Path):
+    """Each GPU is a copy of /dev/null."""
+    nodes = [{"path": f"/dev/nvidia{index}", "type": "c", "major": 1, "minor": 3} for index in range(2)]
+    gpus = [{"name": name, "containerEdits": {"deviceNodes": [node]}} for name, node in zip(GPUS, nodes, strict=True)]
+    devices, path = tmp_path / "nvidia.json", tmp_path / "gpus.sock"
+    devices.write_text(json.dumps({"cdiVersion": "0.3.0", "kind": "nvidia.com/gpu", "devices": gpus}))
+    site.podman("pull", "--quiet", f"{site.registry}/shell:1")
+    code = """exec >/data/index.html 2>&1; echo /dev/nvidia* $A $PWD; busybox id -g; busybox touch /mnt/new
+        busybox cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null
+        exec busybox httpd -f -p 80 -h /data"""
+    volumes = {"/data": "data", "/mnt": f"{tmp_path}:ro"}
+    with running_engine(site, path, apart=True, devices=devices) as engine:
+        await world.agent(engine=f"unix:{path}", shares=[str(tmp_path)])
+        job = world.job(
+            image=f"{site.registry}/shell:1",
+            command=[code],
+            env={"A": "b=c"},
+            workingDir="/srv",
+            container={"entrypoint": ["sh", "-c"], "network": "bridge", "user": "0:7", "volumes": volumes},
+            readiness={"exec": ["busybox", "wget", "-q", "-O-", "http://127.0.0.1/"]},
+            requirements={"requiredHostPorts": ["8101:80/tcp"], "requiredMemoryMiB": 64},
+        )
+        assert isinstance(await start(world, replace(job, devices=(GPUS[1],))), Applied)
+        ready = await world.state(job, "ready", "exited")
+        assert ready.alive, ready.reason
+        there = ["nsenter", "--net", "--target", str(engine.pid), "busybox", "wget", "-q", "-O-"]
+        page = await anyio.run_process([*there, "http://127.0.0.1:8101/"], check=False)
+        await world.stop(job, grace=0)
+        await world.state(job, "exited")
+        await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
+    lines = ["/dev/nvidia1 b=c /srv", "7", "touch: /mnt/new: Read-only file system", str(64 * 2**20)]
+    assert page.stdout.decode().splitlines() == lines

@@ -6,6 +6,7 @@ import base64
 import io
 import json
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -145,11 +146,19 @@ def an_engine(folder: Path) -> Iterator[Site]:
 
 
 @contextmanager
-def running_engine(site: Site, path: Path, *, apart: bool = False) -> Iterator[subprocess.Popen[bytes]]:
-    """An engine with the images of the site. Yields its process. `apart` gives it network interfaces of its own."""
+def running_engine(
+    site: Site, path: Path, *, apart: bool = False, devices: Path | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    """An engine with the images of the site. Yields its process. `apart` gives it network interfaces of its own.
+
+    `devices` is a file of the Container Device Interface, which no other engine sees.
+    """
     line = ["podman", "system", "service", "--time", "0", f"unix://{path}"]
+    if devices is not None:
+        mount = f"mount -t tmpfs tmpfs /run && mkdir /run/cdi /run/lock && cp {devices} /run/cdi"
+        line = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(line)}"]
     if apart:
-        line = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {' '.join(line)}"]
+        line = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(line)}"]
     with _running(line, site.environment, site.folder / "engine.log") as process:
         _wait_for(process, lambda: _list_images(path), Unreachable)
         yield process

@@ -11,6 +11,8 @@ from pathlib import Path
 from socketserver import ThreadingMixIn, UnixStreamServer
 from typing import Any
 
+UPGRADED = 101
+
 
 class FakeDocker:
     """`containers` has the state of each container by its name. The output of one ends when `ended` is set."""
@@ -21,8 +23,16 @@ class FakeDocker:
         self.ended = threading.Event()
         self.followed = threading.Event()
         """Set once somebody follows the output of a container."""
+        self._started = threading.Event()
         self.calls: list[str] = []
         self.dies_with = {"Running": False, "ExitCode": 0}
+
+    def run(self, name: str) -> None:
+        """Return once an attached container has started and ended."""
+        self._started.wait()
+        self.followed.set()
+        self.ended.wait()
+        self.containers.get(name, {}).update(self.dies_with)
 
     def answer(self, call: str, path: str) -> tuple[int, Any]:
         """`call` is the method and the last part of the path."""
@@ -41,11 +51,13 @@ class FakeDocker:
                 return 201, {"Id": "c1"}
             case "POST start":
                 self.containers[name] = {"Running": True}
+                self._started.set()
                 return 204, None
+            case "POST attach":
+                if name in self.containers:
+                    self._started.set()
+                return UPGRADED, None
             case "GET logs":
-                self.followed.set()
-                self.ended.wait()
-                self.containers[name] = self.dies_with
                 return 200, None
             case "POST kill" if name in self.containers:
                 return 204, None
@@ -80,7 +92,11 @@ def served(docker: FakeDocker, path: Path) -> Iterator[None]:
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
-            self.wfile.write(body)
+            if body:
+                self.wfile.write(body)
+            if status == UPGRADED:
+                docker.run(target.split("/")[2])
+                self.close_connection = True
 
         do_GET = do_POST = do_DELETE = _answer  # noqa: N815
 

@@ -9,7 +9,9 @@ from rmctl.controllers.admission import Lookups, expected
 from rmctl.controllers.expansion import interruptions, template_names
 from rmctl.controllers.service_nodes import selects
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_entry import Work
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, Ref, people, shown
@@ -205,6 +207,24 @@ def warn_of_empty_volumes(tx: Tx, restored: Stored, lookups: Lookups) -> tuple[s
     return (f"begins with empty volumes: {volumes}",) if volumes else ()
 
 
+def warn_of_unshared_volumes(spec: Spec, before: Spec | None) -> list[str]:
+    """A warning when jobs begin to use one name for their volumes: in a compose file they would share the data."""
+    known = _volume_users(before)
+    return [
+        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share files, mount a folder of the node"
+        for name, jobs in _volume_users(spec).items()
+        if len(jobs) > 1 and not set(jobs) <= set(known.get(name, ()))
+    ]
+
+
+def _volume_users(spec: Spec | None) -> dict[str, list[str]]:
+    users: dict[str, list[str]] = {}
+    for entry in spec.jobs if isinstance(spec, BundleSpec) else ():
+        for name in _named_volumes(entry):
+            users.setdefault(name, []).append(entry.job_name)
+    return users
+
+
 def _jobs(tx: Tx, owner: str) -> Iterator[Job]:
     return (job for job in resources.children(tx, owner) if isinstance(job, Job))
 
@@ -216,5 +236,5 @@ def _volumes(job: Job) -> tuple[str, ...]:
     return _named_volumes(job.spec) if begun else ()
 
 
-def _named_volumes(spec: JobSpec) -> tuple[str, ...]:
+def _named_volumes(spec: Work) -> tuple[str, ...]:
     return () if spec.container is None else tuple(dict.fromkeys(spec.container.named_volumes))

@@ -21,7 +21,14 @@ from rmctl.api.http.problems import (
 )
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import field_ownership, migrations, rules
-from rmctl.api.http.resources.references import UNINTERRUPTED, Interrupted, References, interrupted_jobs, stopped_jobs
+from rmctl.api.http.resources.references import (
+    UNINTERRUPTED,
+    Interrupted,
+    References,
+    interrupted_jobs,
+    stopped_jobs,
+    warn_of_unshared_volumes,
+)
 from rmctl.controllers import admission
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
@@ -260,6 +267,7 @@ def _store(
             try:
                 initial_status = _propose_status(ref, spec)
                 warnings += admission.check(ref, parsed, lookups)
+                warnings += warn_of_unshared_volumes(parsed, None if live is None else live.spec)
             except Invalid as error:
                 errors += error.errors
     if errors:

@@ -32,3 +32,10 @@ def test_a_container_gets_its_gpus_volumes_and_ports():
 def test_the_working_folder_is_that_of_the_job_or_one_of_the_image(given: str, inside: str | None):
     settings = settings_of(an_order(image="nginx", working_dir=given), {}, [], "localhost")
     assert settings.get("WorkingDir") == inside
+
+
+def test_two_ports_of_the_node_lead_to_one_of_the_container():
+    order = an_order(image="nginx", ports=("80/tcp", "8101/tcp"), container=Container(inner_ports={"8101/tcp": 80}))
+    assert settings_of(order, {}, [], "localhost")["HostConfig"]["PortBindings"] == {
+        "80/tcp": [{"HostIp": "", "HostPort": "80"}, {"HostIp": "", "HostPort": "8101"}]
+    }

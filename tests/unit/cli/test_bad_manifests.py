@@ -163,6 +163,13 @@ def billion_laughs() -> str:
         ),
         ("? [a]\n: b", "file.yaml:1:3: keys must be strings, got a list"),
         ("- a", "file.yaml:1:1: manifest must be an object or a List"),
+        (
+            "services: {web: {image: nginx}}",
+            (
+                "file.yaml:1:1: a compose file is not a manifest; "
+                "write each service as a job of a bundle: rmctl init bundle NAME"
+            ),
+        ),
         ("just text", "file.yaml:1:1: manifest must be an object or a List"),
         ("# nothing\n", "file.yaml: empty manifest"),
         (

@@ -45,7 +45,15 @@ def errors(**fields: Any) -> list[str]:
 
 @pytest.mark.parametrize(
     ("name", "meant"),
-    [("WorkingDir", "workingDir"), ("working-dir", "workingDir"), ("ENV", "env"), ("_env", "env"), ("int", None)],
+    [
+        ("WorkingDir", "workingDir"),
+        ("working-dir", "workingDir"),
+        ("ENV", "env"),
+        ("_env", "env"),
+        ("int", None),
+        ("ports", "requirements.requiredHostPorts"),
+        ("entrypoint", "container.entrypoint"),
+    ],
 )
 def test_an_unknown_field_is_named_however_it_is_written(name: str, meant: str | None) -> None:
     guess = f" (did you mean {meant}?)" if meant else ""

@@ -135,3 +135,10 @@ def test_an_undo_restarts_no_job_that_still_runs_with_the_old_spec(served: Serve
     for dry_run in (True, False):
         answer = served.client.post(f"{API}/undo", json={**body, "dryRun": dry_run}).json()
         assert (answer["items"][0]["outcome"], "restarts" in answer["items"][0]) == ("configured", False)
+
+
+def test_jobs_that_name_the_same_volume_are_told_once_that_they_do_not_share_it(served: Served) -> None:
+    dump = {**DB, "jobName": "dump"}
+    words = "jobs db, dump each get their own volume named data; to share files, mount a folder of the node"
+    assert warnings(served.apply(home(DB, dump))) == [f"bundle/home: {words}"]
+    assert warnings(served.apply(home(DB, dump, NIGHTLY))) == []

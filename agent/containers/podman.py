@@ -1,0 +1,57 @@
+"""A container in the terms of Podman's own API. Its version of Docker's API ignores requests for GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+GPU_KIND = "nvidia.com/gpu"
+"""The kind under which NVIDIA's toolkit describes GPUs for the Container Device Interface (CDI)."""
+NAMES = {
+    "Image": "image",
+    "Labels": "labels",
+    "Entrypoint": "entrypoint",
+    "Cmd": "command",
+    "User": "user",
+    "WorkingDir": "work_dir",
+}
+
+
+def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """`settings` are those of Docker's API, as far as agent/jobs/containers.py uses them."""
+    host = settings["HostConfig"]
+    binds = [bind.split(":") for bind in host["Binds"]]
+    spec = {
+        **{own: settings[other] for other, own in NAMES.items() if other in settings},
+        "name": name,
+        "create_working_dir": True,
+        "env": dict(variable.split("=", 1) for variable in settings["Env"]),
+        "devices": [{"path": f"{GPU_KIND}={gpu}"} for ask in host["DeviceRequests"] for gpu in ask["DeviceIDs"]],
+        "mounts": [
+            {"type": "bind", "source": source, "destination": path, "options": ["rbind", *options]}
+            for source, path, *options in binds
+            if source.startswith("/")
+        ],
+        "volumes": [
+            {"Name": source, "Dest": path, "Options": options}
+            for source, path, *options in binds
+            if not source.startswith("/")
+        ],
+        "portmappings": [_port(inner, outer) for inner, outers in host["PortBindings"].items() for outer in outers],
+        "log_configuration": {"driver": "k8s-file", "size": int(host["LogConfig"]["Config"]["max-size"])},
+    }
+    if host["Memory"]:
+        spec["resource_limits"] = {"memory": {"limit": host["Memory"]}}
+    if "NetworkMode" in host:
+        spec["netns"] = {"nsmode": host["NetworkMode"]}
+    return spec
+
+
+def _port(inner: str, outer: Mapping[str, str]) -> dict[str, Any]:
+    number, _, protocol = inner.partition("/")
+    return {
+        "host_ip": outer["HostIp"],
+        "host_port": int(outer["HostPort"]),
+        "container_port": int(number),
+        "protocol": protocol,
+    }

@@ -1,0 +1,49 @@
+"""The output of a container after the connection to its engine was lost."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.agent.containers.output import GAP, Relay
+
+
+def lines(begin: int, end: int) -> bytes:
+    return b"".join(b"line %d\n" % number for number in range(begin, end))
+
+
+@pytest.mark.parametrize(
+    ("heard", "log", "missed"),
+    [
+        pytest.param(b"", lines(0, 3), lines(0, 3), id="nothing was heard"),
+        pytest.param(lines(0, 3), lines(0, 3), b"", id="nothing is new"),
+        pytest.param(b"tick\n" * 2000, b"tick\n" * 2002, b"tick\n" * 2, id="equal lines"),
+        pytest.param(lines(0, 2000), lines(1000, 4000), lines(2000, 4000), id="cut before the break"),
+        pytest.param(lines(0, 2000), lines(3000, 3002), GAP + lines(3000, 3002), id="cut during the break"),
+        pytest.param(lines(0, 2000), b"", GAP, id="emptied"),
+    ],
+)
+def test_the_log_of_the_engine_fills_the_gap_once(heard: bytes, log: bytes, missed: bytes) -> None:
+    written = bytearray()
+    relay = Relay(written.extend)
+    relay.follow(iter([heard]))
+    relay.catch_up(lambda _: log)
+    relay.catch_up(lambda _: log)
+    assert written == heard + missed
+
+
+def test_a_log_that_spells_the_output_differently_is_read_by_time() -> None:
+    """Docker replaces bytes that are not UTF-8."""
+    written = bytearray()
+    relay = Relay(written.extend)
+    relay.follow(iter([b"old \xff\n"]))
+    relay.catch_up(lambda since: b"new\n" if since else "old \ufffd\nnew\n".encode())
+    assert written == b"old \xff\n" + GAP + b"new\n"
+
+
+@pytest.mark.parametrize("size", [1, 7, 10, 1000])
+@pytest.mark.parametrize("begin", [0, 2, 3])
+def test_output_in_both_the_log_and_the_stream_is_written_once(begin: int, size: int) -> None:
+    written, live = bytearray(), lines(begin, 6)
+    relay = Relay(written.extend)
+    relay.follow((live[at : at + size] for at in range(0, len(live), size)), relay.catch_up(lambda _: lines(0, 3)))
+    assert written == lines(0, 6)
