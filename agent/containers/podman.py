@@ -1,4 +1,4 @@
-"""A container in the terms of Podman's own API. Its version of Docker's API ignores requests for GPUs."""
+"""A container in the terms of Podman's own API, since its version of Docker's API ignores requests for GPUs."""
 
 from __future__ import annotations
 
