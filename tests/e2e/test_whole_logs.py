@@ -129,7 +129,7 @@ def follow_over_restart(fleet: Fleet, output: TextIO) -> list[int]:
     fleet.first_agent.popen.wait()
     ran = fleet.rmctl("logs", "steady", "--all")
     assert ran.err.startswith("rmctl: warning: mybox did not return any output")
-    fleet.again("mybox")
+    fleet.again("mybox", "--capacity", "8")
     at_restart = int(fleet.rmctl("logs", "steady", "--tail", "1").out)
     while seen[-1] <= at_restart + 50:
         seen.append(int(output.readline()))
