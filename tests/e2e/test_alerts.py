@@ -5,18 +5,16 @@ from __future__ import annotations
 import json
 import queue
 from collections.abc import Iterator
-from contextlib import contextmanager
 from email import message_from_bytes, policy
 from email.message import EmailMessage
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from threading import Thread
 from typing import Any
 
 import pytest
 from aiosmtpd.controller import Controller
 
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.web_hook import a_hook
 
 SECONDS = 60.0
 """How long a message may take, so that a missing one ends the test."""
@@ -49,28 +47,6 @@ class MailServer(Controller):
         assert self.server is not None
         self.port = self.server.sockets[0].getsockname()[1]
         super()._trigger_server()
-
-
-@contextmanager
-def a_hook() -> Iterator[tuple[str, queue.Queue[Any]]]:
-    """The URL of a web hook, and what it was sent."""
-    calls: queue.Queue[Any] = queue.Queue()
-
-    class Hook(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            calls.put((dict(self.headers), json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
-            self.send_response(204)
-            self.end_headers()
-
-        def log_message(self, *_: object) -> None:
-            return
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Hook) as server:
-        thread = Thread(target=server.serve_forever)
-        thread.start()
-        yield f"http://127.0.0.1:{server.server_port}/room?key=1", calls
-        server.shutdown()
-        thread.join()
 
 
 @pytest.fixture(scope="module")

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import queue
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import datetime, timedelta
 from typing import Any
 
+import psutil
 import pytest
 
 from rmctl.cli.client import paths
@@ -15,10 +19,18 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.flags import Flags
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.sampling import WHOLE
 from tests.support.waiting import until
 from tests.support.wall_clock import WallClock
+from tests.support.web_hook import a_hook
 
 POINTS = ("after-placement", "before-apply", "after-apply")
+ALERT = """\
+apiVersion: rmctl/v1
+kind: alert
+metadata: {name: ops}
+spec: {to: [{url: {secret: chat, key: hook}}], repeatHours: 0}
+"""
 
 
 class Stage:
@@ -76,6 +88,12 @@ def fleet() -> Iterator[Fleet]:
         yield made
 
 
+@pytest.fixture
+def hook() -> Iterator[tuple[str, queue.Queue[Any]]]:
+    with a_hook() as made:
+        yield made
+
+
 def test_both_changes_of_summer_time(fleet: Fleet) -> None:
     """At 01:00 UTC the clocks of Madrid go from 02:00 to 03:00 in March, and from 03:00 to 02:00 in October."""
     on = Stage(fleet, "2026-03-28T12:00:00Z")
@@ -96,8 +114,14 @@ def test_both_changes_of_summer_time(fleet: Fleet) -> None:
     assert clock["nextRunTime"] == "2026-10-26T01:30:00Z"
 
 
-def test_a_night_in_which_every_try_fails_is_followed_by_a_better_one(fleet: Fleet) -> None:
-    on = Stage(fleet, "2026-12-23T12:00:00Z")
+def test_a_night_in_which_every_try_fails_is_followed_by_a_better_one(fleet: Fleet, hook) -> None:
+    def next_message() -> list[tuple[str, str]]:
+        return [(item["state"], item["resource"]) for item in calls.get()[1]["items"]]
+
+    on, (url, calls) = Stage(fleet, "2026-12-23T12:00:00Z"), hook
+    fleet.rmctl("secret", "set", "chat", "hook", stdin=url)
+    assert fleet.rmctl("apply", "-f", "-", stdin=ALERT).code == 0
+    assert next_message() == [], "the test message"
     on.apply(f"test -e {fleet.folder}/mended", dump={"cron": "0 3 * * *"})
     on.clock.set("2026-12-24T03:00:00Z")
     on.until("dump", "2026-12-24T03:00:00Z")
@@ -106,11 +130,33 @@ def test_a_night_in_which_every_try_fails_is_followed_by_a_better_one(fleet: Fle
     assert on.ran("dump") == ["2026-12-24T03:00:00Z"] * 3
     rows = fleet.rmctl("get", "bundle/shop", "job/shop/primary/dump", "--no-headers").out
     assert [line.split()[1:3] for line in rows.splitlines()] == [["True", "Scheduled"], ["False", "RunFailed"]]
+    on.clock.set("2026-12-24T04:00:00Z")
+    assert next_message() == [("problem", "job/shop/primary/dump")]
     (fleet.folder / "mended").touch()
     on.clock.set("2026-12-25T03:00:00Z")
     on.until("dump", "2026-12-25T03:00:00Z")
     assert on.settled("dump")["lastSuccessTime"] == "2026-12-25T03:00:00Z"
     assert fleet.rmctl("wait", "job/shop/primary/dump", "--timeout", "60s").code == 0
+    on.clock.set("2026-12-25T04:00:00Z")
+    assert next_message() == [("over", "job/shop/primary/dump")]
+
+
+def test_the_agent_and_then_the_shim_die_at_the_due_time(fleet: Fleet) -> None:
+    """The run begins once. It is tried again only after its process has ended with its shim."""
+    on, due, pids = Stage(fleet, "2026-12-23T12:00:00Z"), "2026-12-24T03:00:00Z", fleet.folder / "pid"
+    on.apply(f"test -e {pids} && exit; echo $$ >{pids}; exec sleep 1000", dump={"cron": "0 3 * * *"})
+    agent = fleet.agents["node-a"].popen
+    agent.send_signal(signal.SIGSTOP)
+    on.clock.set(due)
+    until(lambda: "StartJob" in fleet.rmctl("effects").out)
+    agent.kill()
+    agent.wait()
+    fleet.again("node-a", "--capacity", "4")
+    first = psutil.Process(int(until(lambda: pids.exists() and pids.read_text())))
+    assert on.ran("dump") == [due]
+    os.kill(first.ppid(), signal.SIGKILL)
+    (run,) = on.settled("dump")["runs"]
+    assert (run["outcome"], on.ran("dump"), first.is_running()) == ("succeeded", [due, due], False)
 
 
 def test_a_server_that_dies_at_the_due_time_runs_the_job_once(fleet: Fleet) -> None:
@@ -136,7 +182,7 @@ def test_no_hour_runs_twice_however_often_the_server_is_killed(fleet: Fleet) -> 
     now, expected = datetime.fromisoformat("2026-12-24T12:30:00+00:00"), []
     on = Stage(fleet, now.isoformat())
     on.apply(note={"cron": "30 * * * *"})
-    for outage in (None, 0, 5, 0, None):
+    for outage in (None, *[0] * (18 if WHOLE else 1), 5, 0, None):
         on.settled("note")
         if outage:
             on.kill()

@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 from tests.support.fleet import SLEEPER, a_fleet
+from tests.support.sampling import WHOLE
 
 
 def test_a_job_returns_to_the_node_that_has_its_program(tmp_path: Path) -> None:
@@ -20,12 +21,12 @@ def test_a_job_returns_to_the_node_that_has_its_program(tmp_path: Path) -> None:
         fleet.agent("with", "--capacity", "4")
         manifest = SLEEPER.replace("NAME", "site").replace('[sleep, "1000"]', "[shop-tool]")
         assert fleet.rmctl("apply", "-f", "-", "--wait", stdin=manifest).code == 0
-        for attempts in ("2", "3"):
+        for kills in range(1, 6 if WHOLE else 3):
             found = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.status.node} {.status.pid}").out
             node, pid = found.split()
             assert node == "with"
             os.kill(int(pid), signal.SIGKILL)
-            failed = f"jsonpath={{.status.restarts.failed}}={int(attempts) - 1}"
+            failed = f"jsonpath={{.status.restarts.failed}}={kills}"
             assert fleet.rmctl("wait", "job/site/primary/main", f"--for={failed}").code == 0
             assert fleet.rmctl("wait", "job/site/primary/main").code == 0
         assert fleet.rmctl("get", "bundle/site", "-o", "jsonpath={.status.broken}").out.strip() == ""

@@ -79,14 +79,20 @@ class Site:
         busybox = Path("/bin/busybox").read_bytes()
         self._push(reference, {"bin/busybox": busybox, "bin/sh": busybox, "version": version.encode()})
 
-    def _push(self, reference: str, files: Mapping[str, bytes]) -> None:
+    def push_scripts(self, reference: str, scripts: Mapping[str, str]) -> None:
+        """Make an image that has these shell scripts as programs. Its command is `main`."""
+        files = {f"bin/{name}": f"#!/bin/sh\n{text}\n".encode() for name, text in scripts.items()}
+        files |= dict.fromkeys(("bin/busybox", "bin/sh"), Path("/bin/busybox").read_bytes())
+        self._push(reference, files, "--change", 'CMD ["main"]')
+
+    def _push(self, reference: str, files: Mapping[str, bytes], *flags: str) -> None:
         layer = io.BytesIO()
         with tarfile.open(fileobj=layer, mode="w") as tar:
             for name, content in files.items():
                 entry = tarfile.TarInfo(name)
                 entry.size, entry.mode = len(content), 0o755
                 tar.addfile(entry, io.BytesIO(content))
-        self.podman("import", "-", reference, stdin=layer.getvalue())
+        self.podman("import", *flags, "-", reference, stdin=layer.getvalue())
         self.podman("push", "--creds", f"{USER}:{PASSWORD}", reference)
         self.podman("rmi", reference)
 

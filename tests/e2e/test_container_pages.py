@@ -1,0 +1,42 @@
+"""The commands of the pages that need a container engine, with images of a local registry in place of public ones."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import textwrap
+from pathlib import Path
+
+from tests.architecture.tree import ROOT
+from tests.support.container_engine import an_engine
+from tests.support.fleet import a_fleet
+
+IMAGE = re.compile(r"(--image |image: )\S+")
+UNMARKED = re.compile(r"^    (rmctl (?:run --image|run --node|secret set) .*)|Then run `(.*)`", re.MULTILINE)
+PROGRAMS = {
+    "psql": "true",
+    "pg_isready": "true",
+    "main": """case $RM_JOB in
+        shop/primary/web) echo up >/index.html; exec busybox httpd -f -p "$LISTEN" -h / ;;
+        shop/*) exec busybox sleep 1000 ;;
+    esac""",
+}
+
+
+def test_the_commands_with_images_succeed(tmp_path: Path) -> None:
+    with an_engine(tmp_path) as site, a_fleet() as fleet:
+        image = f"{site.registry}/any:1"
+        site.push_scripts(image, PROGRAMS)
+        pages = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in ("containers", "run"))
+        pages = IMAGE.sub(rf"\g<1>{image}", pages).replace("[5432/tcp]", "[15432/tcp]")  # a real one may listen there
+        manifest = pages.partition("<!-- file: shop.yaml -->")[2].partition("<!--")[0]
+        (tmp_path / "shop.yaml").write_text(textwrap.dedent(manifest))
+        fleet.cwd = tmp_path
+        fleet.environment["DOCKER_HOST"] = f"unix://{site.socket}"
+        fleet.server()
+        fleet.agent("db1", "--capacity", "8", "--address", "127.0.0.1")
+        commands = ["".join(found) for found in UNMARKED.findall(pages)]
+        assert len(commands) == 5
+        for command in ("rmctl secret set shop password", *commands):
+            ran = fleet.rmctl(*shlex.split(command, comments=True)[1:], stdin="user:password")
+            assert ran.code == 0, (command, ran)
