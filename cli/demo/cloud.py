@@ -149,7 +149,7 @@ def _names(items: Found) -> str:
 
 def _print_suggestions(address: str) -> None:
     commands = [
-        ("rmctl restart bundle/report", "buy machines again"),
+        ("rmctl restart report --no-wait", "buy machines again"),
         ("rmctl why job/report/primary/north", "see how far its machine is"),
         ("rmctl describe pool/cloud", "see machines, prices and what is sold out"),
     ]

@@ -38,6 +38,7 @@ class Odds:
     late_seconds: float = 60.0
     lag_seconds: float = 0.0
     boot_seconds: float = 0.0
+    least_boot_seconds: float = 0.0
 
 
 @dataclass
@@ -160,7 +161,7 @@ class CloudWorld:
             dict(tags),
             launched_at=self.environment.now(),
             listed_from=now + self._up_to(self.odds.lag_seconds),
-            runs_from=now + self._up_to(self.odds.boot_seconds),
+            runs_from=now + max(self.odds.least_boot_seconds, self._up_to(self.odds.boot_seconds)),
             boots=not self._happens(self.odds.stillborn),
         )
         return self.made[machine]

@@ -1,10 +1,13 @@
-"""Writes for stories, which `World.play` runs."""
+"""Writes and waits for stories, which `World.play` runs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
 
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import Ref
+from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.server import SimServer
 from tests.simulation.world import World
@@ -19,3 +22,24 @@ def write(world: World, work: Callable[[Tx], object]) -> None:
 
     while (server := world.server) is None or server.call(partial(done, server), 30.0) is not True:
         world.scheduler.sleep(0.5)
+
+
+def put(ref: Ref, document: Document, tx: Tx) -> None:
+    found = resources.find(tx, ref)
+    if found is None:
+        resources.create(tx, ref, document)
+    elif not found.deleting:
+        resources.replace(tx, found, document=document)
+
+
+def delete(ref: Ref, tx: Tx) -> None:
+    found = resources.find(tx, ref)
+    if found is not None:
+        resources.request_deletion(tx, found)
+
+
+def until(world: World, seconds: float, condition: Callable[[], bool]) -> None:
+    end = world.scheduler.monotonic + seconds
+    while not condition():
+        assert world.scheduler.monotonic < end
+        world.scheduler.sleep(0.2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from functools import partial
 from random import Random
 
@@ -12,11 +11,10 @@ import pytest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import resources
-from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import drains
 from tests.simulation.agent import SimAgent
 from tests.simulation.profiles import Profile
-from tests.simulation.stories import write
+from tests.simulation.stories import delete, put, until, write
 from tests.simulation.world import World
 from tests.support.builders import a_job_entry
 from tests.support.sampling import share
@@ -27,20 +25,6 @@ STEPS = 12
 
 def a_world(seed: int = 1) -> World:
     return World(seed, Profile("joins", nodes=3, limits=((15, 60),), drift=0.0))
-
-
-def put(ref: Ref, document: Document, tx: Tx) -> None:
-    found = resources.find(tx, ref)
-    if found is None:
-        resources.create(tx, ref, document)
-    elif not found.deleting:
-        resources.replace(tx, found, document=document)
-
-
-def delete(ref: Ref, tx: Tx) -> None:
-    found = resources.find(tx, ref)
-    if found is not None:
-        resources.request_deletion(tx, found)
 
 
 def service(**fields: object) -> Document:
@@ -55,13 +39,6 @@ def jobs_of(count: int) -> Document:
 def living(node: SimAgent) -> Counter[str]:
     """How many instances of each bundle and service live on the node."""
     return Counter(process.facts.job.partition(".")[0] for process in node.machine.alive())
-
-
-def until(world: World, seconds: float, condition: Callable[[], bool]) -> None:
-    end = world.scheduler.monotonic + seconds
-    while not condition():
-        assert world.scheduler.monotonic < end
-        world.scheduler.sleep(0.2)
 
 
 def test_a_service_is_first_on_a_node_that_joins_and_no_drain_waits_for_it() -> None:

@@ -60,6 +60,18 @@ def deadlines(tx: Tx, node: Node) -> tuple[str, ...]:
     return tuple(filter(None, (moves, ends)))
 
 
+def idle_end(tx: Tx, node: Node) -> tuple[str, ...]:
+    """When a machine without jobs is given back, or why it is kept."""
+    since, tier = node.status.idle_since, _tier(tx, node)
+    if since is None or tier is None:
+        return ()
+    if node.is_spare:
+        return ("it is kept as a spare",)
+    setting = f"idleSeconds of tier {tier.name} is {tier.idle_seconds}"
+    left = format_duration(int(max(since + tier.idle_seconds - tx.now, 0)))
+    return (f"in {left} it is terminated: {setting}" if tier.idle_seconds else f"it is kept: {setting}",)
+
+
 def tiers(pool: Pool) -> tuple[Row, ...]:
     """Nodes, free capacity and price of each tier."""
     rows = []

@@ -199,6 +199,7 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
     sections = [
         *(_machine(tx, node) if machines.is_awaited(tx, node) else ()),
         Section("Agent", (agent,)),
+        Section("If no job comes", machines.idle_end(tx, node)),
         Section("No new jobs because", blocks),
         Section("Jobs leave because", moves.leaving(tx, node.name)),
         Section("Room", claims),

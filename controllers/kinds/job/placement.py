@@ -318,7 +318,8 @@ def placement_event(answer: Placed, payload: Mapping[str, object]) -> Event:
     nodes = payload["nodes"]
     assert isinstance(nodes, int)
     reservation = "" if answer.inside is None else f", in its reservation {answer.inside.name}"
-    message = f"{answer.node} of {counted(nodes, 'node')}, tier {answer.tier}{reservation}"
+    among = ", a new machine" if payload["outcome"] == "provision" else f" of {counted(nodes, 'node')}"
+    message = f"{answer.node}{among}, tier {answer.tier}{reservation}"
     return Event("PlacementDecision", message, payload=payload)
 
 

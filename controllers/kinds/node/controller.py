@@ -138,7 +138,8 @@ class NodeController:
         if waits_for_jobs and not ends_jobs:
             terminate = node.status.terminate
         provider_id = machine.provider_id(view.effects) or node.status.provider_id
-        idle_since, idle = machine.idleness(node, rules, claims, facts.now)
+        taken = bool(claims) or terminate is not None or machine.is_held_by(view.drain, view.blocks)
+        idle_since, idle = machine.idleness(node, rules, facts.now, unused=life.phase == "running" and not taken)
         reasons = schedulable.unschedulable_reasons(
             node,
             view.facts,

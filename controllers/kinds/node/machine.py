@@ -24,7 +24,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate, Trouble
+from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, NoSchedule, Terminate, Trouble
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.resources.records.allocation import Allocation
@@ -164,7 +164,7 @@ def _awaited(
     if now >= ends_at:
         terminate = Terminate(issued_at=now, reason="startup grace: its agent never connected")
     until = rfc3339(float(int(late_at if now < late_at else ends_at)))
-    then = "its jobs are placed elsewhere then" if now < late_at else "the machine is terminated then"
+    then = "any jobs on it are placed elsewhere then" if now < late_at else "the machine is terminated then"
     return MachineLife(
         phase,
         known,
@@ -196,7 +196,7 @@ def drains(node: Node, drain: Drain | None, claims: Sequence[object], *, idle: b
         and node.status.terminate is None
     ):
         return (RequestDrain(node.name, {"force": True, "reason": "the node is deleted"}),)
-    return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle and drain is None else ()
+    return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()
 
 
 def with_trouble(known: MachineStatus | None, effects: Mapping[str, EffectRecord]) -> MachineStatus | None:
@@ -248,13 +248,20 @@ def orders(
     return () if awaited is None or awaited.order is None else (awaited.order,)
 
 
-def idleness(node: Node, pool: PoolSpec | None, claims: Sequence[object], now: float) -> tuple[float | None, bool]:
-    """(since when the node has no jobs, whether that is long enough to give its machine back).
+def is_held_by(drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
+    """Whether a drain decides on the machine: it runs, or it keeps the machine until the node is uncordoned."""
+    if drain is None:
+        return False
+    return drain.runs or (drain.spec.when_empty == "keep" and any(row.by == str(drain.ref) for row in blocks))
+
+
+def idleness(node: Node, pool: PoolSpec | None, now: float, *, unused: bool) -> tuple[float | None, bool]:
+    """(since when the node is unused, whether that is long enough to give its machine back).
 
     A spare stays until its spare pool ends it, or until it has had a job.
     """
     tier = _tier_of(node, pool)
-    if not is_ordered(node) or claims or node.status.phase != "running":
+    if not is_ordered(node) or not unused:
         return None, False
     since = node.status.idle_since or now
     return since, not node.is_spare and tier.idle_seconds > 0 and now >= since + tier.idle_seconds

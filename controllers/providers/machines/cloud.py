@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Literal, Protocol
 
 from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
-from rmctl.resources.kinds.pool import TAG_PREFIX, InstanceShape
+from rmctl.resources.kinds.pool import TAG_PREFIX
 
 FLEET_TAG, EFFECT_TAG = f"{TAG_PREFIX}fleet", f"{TAG_PREFIX}effect"
 POOL_TAG, TIER_TAG, NODE_TAG = f"{TAG_PREFIX}pool", f"{TAG_PREFIX}tier", f"{TAG_PREFIX}node"
@@ -63,10 +63,6 @@ class Cloud(Protocol):
         The value `ANY` stands for every value.
         """
         ...
-
-    def price_per_hour(self, shape: InstanceShape) -> float | None:
-        """What a machine costs, in the currency of the pool; None if that is not known."""
-        return shape.price_per_hour
 
 
 def has_tags(found: Mapping[str, str], wanted: Mapping[str, str]) -> bool:

@@ -22,7 +22,6 @@ from rmctl.controllers.providers.machines.cloud import ANY, EFFECT_TAG, FLEET_TA
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
-from rmctl.resources.kinds.pool import InstanceShape
 from rmctl.resources.records.effect import (
     Absent,
     Answer,
@@ -113,10 +112,6 @@ class MachineDriver:
     def list_fleets(self, region: str) -> tuple[Machine, ...]:
         """As `list_all`, with the machines of other fleets."""
         return self._cloud.list_all(region, {FLEET_TAG: ANY})
-
-    def price_per_hour(self, shape: InstanceShape) -> float | None:
-        """What a machine costs, in the currency of the pool; None if that is not known."""
-        return self._cloud.price_per_hour(shape)
 
     def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
         """Look for the machine.

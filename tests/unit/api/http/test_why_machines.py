@@ -101,3 +101,22 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
         Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 an hour"),)),
         Section("Refused by the cloud", (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),)),
     ]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "spec", "told"),
+    [
+        (600, {}, "in 8m20s it is terminated: idleSeconds of tier spot is 600"),
+        (0, {}, "it is kept: idleSeconds of tier spot is 0"),
+        (600, {"spare": {}}, "it is kept as a spare"),
+    ],
+)
+def test_an_idle_machine_tells_when_it_is_given_back(store: Store, seconds: int, spec: dict, told: str) -> None:
+    def write(tx) -> None:
+        resources.replace(tx, resources.get(tx, POOL), document=a_pool(tiers=[{**TIER, "idleSeconds": seconds}]))
+        node = resources.replace(tx, resources.get(tx, NODE), document=SPEC | spec)
+        resources.replace_status(tx, node, node.status.model_copy(update={"idle_since": tx.now - 100}))
+
+    assert sections(store, NODE, "If no job comes") == []
+    store.write(write)
+    assert sections(store, NODE, "If no job comes") == [Section("If no job comes", (told,))]

@@ -1,0 +1,142 @@
+"""An elastic tier on the virtual clock: how many machines it buys, how soon, and when it gives them back."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from rmctl.resources import conditions
+from rmctl.resources.names import Ref
+from rmctl.store import events, resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.moving import drains
+from tests.simulation.cloud import CloudWorld, Odds
+from tests.simulation.profiles import TIER, Profile
+from tests.simulation.stories import delete, put, until, write
+from tests.simulation.world import World
+from tests.support.builders import a_job_entry
+
+BUNDLE, SPARES = Ref("bundle", "many", "default"), Ref("spare-pool", "local")
+BOOT, IDLE = 30, 20
+"""In seconds."""
+
+
+@pytest.fixture
+def world() -> World:
+    tier = {**TIER, "maxNodes": 10, "idleSeconds": IDLE, "provisionTimeoutMs": 600_000, "startupGraceMs": 900_000}
+    odds = lambda _random: Odds(call_seconds=1.0, least_boot_seconds=BOOT)
+    return World(1, Profile("tiers", nodes=0, pool={"tiers": [tier]}, cloud=odds, limits=((15, 60),), drift=0.0))
+
+
+@pytest.fixture
+def cloud(world: World) -> CloudWorld:
+    assert world.machines.cloud is not None
+    return world.machines.cloud
+
+
+def apply_jobs(world: World, count: int) -> None:
+    """Five of them fit on a machine."""
+    jobs = [a_job_entry(f"j{number}", requirements={"requiredCapacity": 0.8}) for number in range(count)]
+    write(world, partial(put, BUNDLE, {"pool": "local", "jobs": jobs}))
+
+
+def running(world: World) -> int:
+    return sum(len(list(node.machine.alive())) for node in world.nodes)
+
+
+def message(world: World, ref: Ref, condition: str) -> str:
+    """Empty unless the condition is True."""
+    with world.committed() as tx:
+        found = conditions.find(resources.get(tx, ref).status.conditions, condition)
+    return found.message if found is not None and found.status == "True" else ""
+
+
+def test_ten_jobs_that_fit_on_two_machines_get_exactly_two(world: World, cloud: CloudWorld) -> None:
+    def story() -> None:
+        apply_jobs(world, 10)
+        until(world, 45, lambda: running(world) == 10)
+        with world.committed() as tx:
+            told = [one for job in resources.list_all(tx, "job") for one in events.list_for(tx, uid=job.uid)]
+        bought = [f"{made.request.node}, a new machine, tier cloud" for made in cloud.standing]
+        assert sorted(one.message for one in told if "new machine" in one.message) == sorted(bought)
+
+    world.play(story)
+    assert len(cloud.made) == 2
+
+
+def test_the_next_zone_is_asked_within_seconds_and_the_full_one_rests(world: World, cloud: CloudWorld) -> None:
+    def story() -> None:
+        cloud.full = {"zone-a"}
+        apply_jobs(world, 1)
+        until(world, 5, lambda: bool(cloud.made))
+        apply_jobs(world, 10)
+        until(world, 45, lambda: running(world) == 10)
+
+    world.play(story)
+    assert (cloud.calls["launch"], [made.request.zone for made in cloud.made.values()]) == (3, ["zone-b", "zone-b"])
+
+
+def test_a_spare_that_takes_a_job_is_replaced_within_seconds(world: World, cloud: CloudWorld) -> None:
+    def story() -> None:
+        shape = {"instanceType": "m", "region": TIER["region"]}
+        write(world, partial(put, SPARES, {"pool": "local", "targetCount": 2, "shape": shape}))
+        until(world, 45, lambda: bool(message(world, SPARES, "Ready")))
+        apply_jobs(world, 1)
+        until(world, 2, lambda: len(cloud.made) == 3)
+        assert message(world, SPARES, "Underflow") == "1 of 2 spares, 1 on its way"
+        world.scheduler.sleep(BOOT + 2 * IDLE)
+
+    world.play(story)
+    assert [made.ended for made in cloud.made.values()] == [False] * 3
+
+
+def test_a_machine_whose_job_is_deleted_while_it_boots_is_given_back(world: World, cloud: CloudWorld) -> None:
+    def story() -> None:
+        apply_jobs(world, 1)
+        until(world, 5, lambda: bool(cloud.made))
+        write(world, partial(delete, BUNDLE))
+        until(world, BOOT + IDLE + 10, lambda: not cloud.standing)
+
+    world.play(story)
+
+
+def uncordon(node: str, tx: Tx) -> None:
+    drains.reopen(tx, node, "uncordoned")
+    resources.replace(tx, resources.get(tx, Ref("node", node)), annotations={"rmctl/uncordoned": "1"})
+
+
+def test_a_machine_that_a_drain_keeps_is_idle_from_its_uncordon_on(world: World, cloud: CloudWorld) -> None:
+    def story() -> None:
+        apply_jobs(world, 1)
+        until(world, 45, lambda: running(world) == 1)
+        write(world, partial(delete, BUNDLE))
+        until(world, 15, lambda: running(world) == 0)
+        (node,) = world.nodes
+        write(world, lambda tx: drains.request(tx, node.name, {"whenEmpty": "keep"}))
+        world.scheduler.sleep(2 * IDLE)
+        write(world, partial(uncordon, node.name))
+        world.scheduler.sleep(IDLE - 1)
+        assert len(cloud.standing) == 1
+        until(world, 10, lambda: not cloud.standing)
+
+    world.play(story)
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
+def test_a_drain_that_left_its_job_behind_keeps_no_empty_machine(
+    world: World, cloud: CloudWorld, cancelled: bool
+) -> None:
+    def story() -> None:
+        apply_jobs(world, 1)
+        until(world, 45, lambda: running(world) == 1)
+        cloud.full = {"zone-a", "zone-b", "zone-c"}
+        (node,) = world.nodes
+        write(world, lambda tx: drains.request(tx, node.name, {"timeoutMs": 5000}))
+        until(world, 15, lambda: bool(message(world, Ref("drain", node.name), "Stalled")))
+        if cancelled:
+            write(world, partial(uncordon, node.name))
+        write(world, partial(delete, BUNDLE))
+        until(world, IDLE + 20, lambda: not cloud.standing)
+
+    world.play(story)
