@@ -8,11 +8,14 @@ import json
 import smtplib
 import socket
 import ssl
-from collections.abc import Callable, Mapping
+import string
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from email.message import EmailMessage
+from email.utils import formatdate
 from types import MappingProxyType
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import SplitResult, quote, urlsplit
 
 from rmctl.controllers.message_requests import PROVIDER, SEND
 from rmctl.controllers.runtime.controller import Reader
@@ -71,7 +74,7 @@ class MessageDriver:
         request, to = effect.request, effect.request["to"]
         try:
             if "mail" in to:
-                self._send_mail(effect.id, to["mail"], request)
+                self._send_mail(effect, to["mail"])
             else:
                 self._call(effect.id, request["project"], to["url"], request)
         except (Undelivered, OSError, smtplib.SMTPException, http.client.HTTPException) as error:
@@ -84,13 +87,14 @@ class MessageDriver:
         pause = FIRST_RETRY_SECONDS * 2 ** min(effect.attempts - 1, 10)
         return Deferred(reason, min(pause, LONGEST_RETRY_SECONDS))
 
-    def _send_mail(self, identity: str, address: str, request: Document) -> None:
-        server = self._mail
+    def _send_mail(self, effect: EffectRecord, address: str) -> None:
+        server, request = self._mail, effect.request
         if server is None:
             raise Undelivered(NO_MAIL)
         message = EmailMessage()
         message["From"], message["To"], message["Subject"] = server.sender, address, request["subject"]
-        message["Message-ID"] = f"<{identity.replace(':', '.').replace('/', '.')}@rmctl>"
+        message["Message-ID"] = f"<{effect.id.replace(':', '.').replace('/', '.')}@rmctl>"
+        message["Date"] = formatdate(effect.created_at, usegmt=True)
         message["Auto-Submitted"] = "auto-generated"
         message.set_content(request["text"] + "\n")
         encrypted = server.security == "tls"
@@ -108,13 +112,16 @@ class MessageDriver:
             if server.password is not None:
                 if not encrypted and not _is_loopback(server.host):
                     raise Undelivered(f"{server.host} offers no encryption, so the password was not sent")
-                session.login(server.user, self._secret(*server.password))
+                password = self._secret(*server.password)
+                if not f"{server.user}{password}".isascii():
+                    raise Undelivered("user and password of [mail] must be ASCII")
+                session.login(server.user, password)
             session.send_message(message)
 
     def _call(self, identity: str, project: str, where: Document, request: Document) -> None:
         url = self._secret(project, where["secret"], where["key"]).strip()
-        parts = urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname:
+        parts = _parts_of(url)
+        if parts is None:
             raise Undelivered(f"secret {where['secret']}/{where['key']} is not an https URL")
         port = parts.port or (443 if parts.scheme == "https" else 80)
         connection = _connect(parts, port)
@@ -122,7 +129,7 @@ class MessageDriver:
             body = json.dumps({"text": f"{request['subject']}\n\n{request['text']}", "items": request["items"]})
             headers = {"Content-Type": "application/json", "Idempotency-Key": identity, "User-Agent": "rmctl"}
             path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-            connection.request("POST", path, body, headers)
+            connection.request("POST", quote(path, safe=string.punctuation), body, headers)
             status = connection.getresponse().status
         finally:
             connection.close()
@@ -136,11 +143,24 @@ class MessageDriver:
         return value
 
 
+def _parts_of(url: str) -> SplitResult | None:
+    """None unless it is a URL of HTTP. The errors of the parser are dropped: they quote the URL, which is secret."""
+    try:
+        parts = urlsplit(url)
+        valid = (parts.hostname or "").encode("idna") and parts.port != 0
+    except ValueError:
+        return None
+    return parts if valid and parts.scheme in ("http", "https") else None
+
+
 def _connect(parts: SplitResult, port: int) -> http.client.HTTPConnection:
     """A connection to an address that was checked, so that a name cannot lead elsewhere afterwards."""
     assert parts.hostname is not None
-    address = _allowed_address(parts.hostname, port, encrypted=parts.scheme == "https")
-    plain = socket.create_connection((address, port), TIMEOUT_SECONDS)
+    addresses = [str(found[4][0]) for found in socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)]
+    for address in addresses:
+        _check_address(address, encrypted=parts.scheme == "https")
+    plain = connect_to_first(addresses, port)
+    plain.settimeout(TIMEOUT_SECONDS)
     if parts.scheme == "http":
         connection = http.client.HTTPConnection(parts.hostname, port, timeout=TIMEOUT_SECONDS)
         connection.sock = plain
@@ -154,20 +174,29 @@ def _connect(parts: SplitResult, port: int) -> http.client.HTTPConnection:
     return secure
 
 
-def _allowed_address(host: str, port: int, *, encrypted: bool) -> str:
-    """An address of the host. Link-local ones belong to metadata services; only loopback may do without TLS."""
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
-    address = ipaddress.ip_address(str(found).partition("%")[0])
+def connect_to_first(addresses: Sequence[str], port: int) -> socket.socket:
+    """Try the addresses in order: a host may have one of IPv6 that cannot be reached. Raises the error of the last."""
+    for address in addresses[:-1]:
+        with suppress(OSError):
+            return socket.create_connection((address, port), TIMEOUT_SECONDS / len(addresses))
+    return socket.create_connection((addresses[-1], port), TIMEOUT_SECONDS / len(addresses))
+
+
+def _check_address(text: str, *, encrypted: bool) -> None:
+    """Raises Undelivered. Link-local addresses belong to metadata services; only loopback may do without TLS."""
+    address = ipaddress.ip_address(text.partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None) or address
     if mapped.is_link_local or mapped.is_multicast or mapped.is_unspecified or mapped == METADATA:
         raise Undelivered(f"web hooks may not lead to {mapped}")
     if not encrypted and not mapped.is_loopback:
         raise Undelivered("the web hook needs an https URL, since it leads to another machine")
-    return str(found)
 
 
 def _is_loopback(host: str) -> bool:
-    return host == "localhost" or host.startswith("127.") or host == "::1"
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _reason(error: Exception) -> str:
@@ -178,6 +207,8 @@ def _reason(error: Exception) -> str:
         case smtplib.SMTPResponseException(smtp_code=code, smtp_error=words):
             text = words.decode(errors="replace") if isinstance(words, bytes) else words
             return f"the mail server answered {code} {text}"
+        case http.client.HTTPException():  # its text would quote the answer
+            return "the web hook sent no HTTP answer"
         case OSError(strerror=str(words)):
             return words
         case _:

@@ -94,12 +94,23 @@ class Delivery(Frozen):
     problem: Text = ""
     """Why its last message has not been delivered."""
     reported: tuple[ReportedProblem, ...] = ()
+    ended: tuple[ReportedProblem, ...] = ()
+    """The problems whose end its last message tells, until that is delivered."""
+
+
+class WatchedProblem(Frozen):
+    """A problem that the alert reports if it lasts until `due_at`."""
+
+    resource: Text
+    reason: Text
+    due_at: Instant
 
 
 class AlertStatus(Status):
-    """`open` counts the problems that have lasted long enough."""
+    """`open` counts the problems that have lasted long enough. `problems` lists those that are due first."""
 
     open: Int = 0
+    problems: tuple[WatchedProblem, ...] = ()
     messages: Int = 0
     last_sent_at: Instant | None = None
     deliveries: tuple[Delivery, ...] = ()

@@ -24,6 +24,8 @@ class Problem(NamedTuple):
     message: str
     since: float
     labels: Mapping[str, str]
+    unready: str = ""
+    """Why the resource is not ready; empty if it is."""
 
 
 def problems_of(resource: Resource[Any, Any]) -> tuple[Problem, ...]:
@@ -40,6 +42,7 @@ def problems_of(resource: Resource[Any, Any]) -> tuple[Problem, ...]:
             one.message,
             one.last_transition_time,
             resource.labels,
+            "" if ready is None or ready.status == "True" else ready.message,
         )
         for one in resource.status.conditions
         if (one.status != "True") == (one.type in WANTED)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import queue
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from email import message_from_bytes, policy
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 from aiosmtpd.controller import Controller
 
+from rmctl.controllers.providers.messages import connect_to_first
 from tests.support.fleet import Fleet, a_fleet
 
 SECONDS = 60.0
@@ -58,7 +60,9 @@ def a_hook() -> Iterator[tuple[str, queue.Queue[Any]]]:
 
     class Hook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            calls.put((dict(self.headers), json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
+            calls.put(
+                ({**self.headers, "path": self.path}, json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            )
             self.send_response(204)
             self.end_headers()
 
@@ -68,7 +72,7 @@ def a_hook() -> Iterator[tuple[str, queue.Queue[Any]]]:
     with ThreadingHTTPServer(("127.0.0.1", 0), Hook) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
-        yield f"http://127.0.0.1:{server.server_port}/room?key=1", calls
+        yield f"http://127.0.0.1:{server.server_port}/büro 1?key=%2F", calls
         server.shutdown()
         thread.join()
 
@@ -99,7 +103,7 @@ def a_bundle() -> dict[str, Any]:
     return {"pool": "default", "jobs": [{"jobName": "main", "command": ["sleep", "1000"], "requirements": needs}]}
 
 
-def test_a_problem_is_reported_by_mail_and_to_a_web_hook(site: tuple[Fleet, Inbox]) -> None:
+def test_a_problem_and_its_end_are_reported_by_mail_and_to_a_web_hook(site: tuple[Fleet, Inbox]) -> None:
     """No node has joined, so that the bundle cannot run."""
     fleet, inbox = site
     apply(fleet, "bundle", "site", a_bundle())
@@ -112,8 +116,10 @@ def test_a_problem_is_reported_by_mail_and_to_a_web_hook(site: tuple[Fleet, Inbo
     subject = "rmctl: bundle/site NoCopyRunning"
     assert (mail["To"], mail["From"], mail["Subject"]) == ("ops@example.org", "rmctl@example.org", subject)
     text = mail.get_content().replace("\r\n", "\n")
-    assert text.startswith("This is a test: problems will be reported here.\n\n- bundle/site since ")
-    assert text.endswith("\n  rmctl why bundle/site\n")
+    assert text.startswith("- bundle/site since ")
+    assert mail["Date"].datetime is not None
+    assert text.endswith(": no copy runs completely; 0 of 1 job runs, 1 waits\n  rmctl why bundle/site\n")
+    assert headers["path"] == "/b%C3%BCro%201?key=%2F"
     assert headers["Idempotency-Key"].endswith("send/2")
     assert body["text"] == f"{subject}\n\n{text.rstrip()}"
     assert [(one["state"], one["resource"], one["condition"]) for one in body["items"]] == [
@@ -121,6 +127,10 @@ def test_a_problem_is_reported_by_mail_and_to_a_web_hook(site: tuple[Fleet, Inbo
     ]
     assert fleet.rmctl("wait", "alert/ops").code == 0
     assert "1 open problem; last message at " in fleet.rmctl("get", "alerts").out
+    assert "Problems\n  bundle/site  NoCopyRunning  due " in fleet.rmctl("why", "alert/ops").out
+    assert fleet.rmctl("delete", "bundle/site").code == 0
+    apply(fleet, "alert", "ops", {"to": to[:1]})  # a changed alert does not wait for the minute between two messages
+    assert inbox.next()["Subject"] == "rmctl: over: bundle/site Available"
 
 
 def test_a_message_that_cannot_be_delivered_says_why(site: tuple[Fleet, Inbox]) -> None:
@@ -136,6 +146,7 @@ def test_a_message_that_cannot_be_delivered_says_why(site: tuple[Fleet, Inbox]) 
     ("url", "reason"),
     [
         ("ftp://127.0.0.1/", "is not an https URL"),
+        ("http://127.0.0.1:port/", "is not an https URL"),
         ("http://192.0.2.1/", "needs an https URL"),
         ("https://[fe80::1]/", "may not lead to fe80::1"),
     ],
@@ -147,3 +158,11 @@ def test_a_web_hook_that_leads_elsewhere_is_not_called(site: tuple[Fleet, Inbox]
     assert fleet.rmctl("wait", "alert/odd", "--for=jsonpath={.status.conditions[0].reason}=Undeliverable").code == 0
     assert reason in fleet.rmctl("why", "alert/odd").out
     assert fleet.rmctl("delete", "alert/odd").code == 0
+
+
+def test_a_web_hook_is_called_at_the_next_address_if_one_refuses() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hook, socket.socket() as closed:
+        port = hook.getsockname()[1]
+        closed.bind(("127.0.0.2", port))
+        with connect_to_first(["127.0.0.2", "127.0.0.1"], port) as connection:
+            assert connection.getpeername() == hook.getsockname()

@@ -21,6 +21,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.alert import Alert
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, Run
@@ -242,6 +243,17 @@ def _spare_pool(tx: Tx, spares: SparePool) -> tuple[list[Section], tuple[str, ..
     return [Section("Spares", tuple(rows))], steps
 
 
+def _alert(tx: Tx, alert: Alert) -> tuple[list[Section], tuple[str, ...]]:
+    """The problems that it watches, and when each is due for a message."""
+    rows: list[Row] = []
+    for one in alert.status.problems:
+        apart = format_duration(int(abs(one.due_at - tx.now)))
+        rows.append((one.resource, one.reason, f"due in {apart}" if one.due_at > tx.now else f"due {apart} ago"))
+    more = [f"and {alert.status.open - len(rows)} more"] if alert.status.open > len(rows) else []
+    step = "rmctl get resources --problems" if rows else f"rmctl describe {alert.ref}"
+    return [Section("Problems", (*rows, *more))], (step,)
+
+
 def _other(tx: Tx, resource: Stored) -> tuple[list[Section], tuple[str, ...]]:
     runs = Section("Child runs", next_steps.rows(tx, resource))
     steps = (*next_steps.steps(tx, resource), f"rmctl describe {shown(resource.ref.kind, resource.key)}")
@@ -258,6 +270,7 @@ BY_KIND: Mapping[str, Callable[[Tx, Any], tuple[list[Section], tuple[str, ...]]]
     "drain": _drain,
     "interruption": _interruption,
     "spare-pool": _spare_pool,
+    "alert": _alert,
 }
 
 

@@ -14,7 +14,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
-from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, ReportedProblem
+from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, ReportedProblem, WatchedProblem
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.problem import Problem
@@ -26,6 +26,7 @@ APART_SECONDS = 60.0
 HOUR = 3600.0
 MOST_REPORTED = 1000
 """So many problems are remembered for a destination; the others are reported once these are over."""
+MOST_LISTED = 20
 
 
 @dataclass(frozen=True)
@@ -51,13 +52,14 @@ class AlertController:
 
     def decide(self, resource: Alert, view: AlertView, facts: Facts) -> Decision:
         if resource.deleting:
-            return Decision(cancel=tuple(record.key for record in view.effects.values() if not record.final))
+            return Decision(cancel=_unwanted(view, ()))
         now = whole_milliseconds(facts.now)
-        due = [one for one in view.problems if _has_lasted(one, resource.spec.after, now)][:MOST_REPORTED]
+        watched = [(at, one) for one in view.problems if (at := _due_at(one, resource.spec.after)) is not None]
+        due = [one for at, one in watched if now >= at][:MOST_REPORTED]
         known = {one.to: one for one in resource.status.deliveries}
         deliveries, effects, number = [], [], resource.status.messages
-        for destination in resource.spec.to:
-            delivery = _with_outcome(known.get(destination.label) or Delivery(to=destination.label), view.effects)
+        for label, destination in {one.label: one for one in resource.spec.to}.items():
+            delivery = _with_outcome(known.get(label) or Delivery(to=label), view)
             message = _next_message(resource, delivery, view, due, now)
             if message is not None:
                 number += 1
@@ -66,33 +68,52 @@ class AlertController:
             deliveries.append(delivery)
         status = AlertStatus(
             open=len(due),
+            problems=tuple(
+                WatchedProblem(resource=name_of(one), reason=one.reason, due_at=whole_milliseconds(at))
+                for at, one in sorted(watched, key=lambda pair: pair[0])[:MOST_LISTED]
+            ),
             messages=number,
             last_sent_at=now if effects else resource.status.last_sent_at,
             deliveries=tuple(deliveries),
         )
-        ready = _ready(status, resource.spec.to)
+        ready = _ready(status)
         return Decision(
             status.model_copy(update={"conditions": (ready,)}),
             effects=tuple(effects),
+            cancel=_unwanted(view, deliveries),
             events=_events(resource, status, ready),
             requeue_after=LOOK_SECONDS,
         )
 
 
-def _has_lasted(problem: Problem, after: Mapping[str, float], now: float) -> bool:
+def _due_at(problem: Problem, after: Mapping[str, float]) -> float | None:
+    """When the problem has lasted long enough; None if the alert does not report it."""
     seconds = after.get(problem.reason, after.get(problem.condition))
-    return seconds is not None and now >= problem.since + seconds
+    return None if seconds is None else problem.since + seconds
 
 
-def _with_outcome(delivery: Delivery, effects: Mapping[str, EffectRecord]) -> Delivery:
-    """What is known of the last message. If it was never delivered, everything in it is reported again."""
-    record = effects.get(f"send/{delivery.message}")
+def _unwanted(view: AlertView, deliveries: Sequence[Delivery]) -> tuple[str, ...]:
+    """The keys of open messages to other destinations than these."""
+    wanted = {f"send/{one.message}" for one in deliveries}
+    return tuple(key for key, one in view.effects.items() if not (one.final or one.cancelled or key in wanted))
+
+
+def _ended(reported: Sequence[ReportedProblem], view: AlertView) -> tuple[ReportedProblem, ...]:
+    there = {(one.uid, one.condition) for one in view.problems}
+    return tuple(one for one in reported if _key(one) not in there)
+
+
+def _with_outcome(delivery: Delivery, view: AlertView) -> Delivery:
+    """With the outcome of its last message. If that was given up, open problems and ends are reported again."""
+    record = view.effects.get(f"send/{delivery.message}")
     if record is None:
         return delivery
     if record.state == "rejected":
-        return delivery.model_copy(update={"reported": (), "problem": record.error or "refused"})
-    problem = "" if record.state == "applied" else record.error or ""
-    return delivery.model_copy(update={"problem": problem})
+        untold = _ended((*delivery.ended, *delivery.reported), view)[:MOST_REPORTED]
+        return delivery.model_copy(update={"reported": untold, "ended": (), "problem": record.error or "refused"})
+    if record.state == "applied":
+        return delivery.model_copy(update={"ended": (), "problem": ""})
+    return delivery.model_copy(update={"problem": record.error or ""})
 
 
 def _next_message(
@@ -106,15 +127,14 @@ def _next_message(
     if delivery.sent_at is not None and now < delivery.sent_at + APART_SECONDS and not test:
         return None
     reported = {_key(one): one for one in delivery.reported}
-    there = {(one.uid, one.condition) for one in view.problems}
     repeat = alert.spec.repeat_hours * HOUR
     fresh = [one for one in due if (one.uid, one.condition) not in reported]
     before = [(one, reported[one.uid, one.condition]) for one in due if (one.uid, one.condition) in reported]
     lasting = [one for one, last in before if repeat and now >= last.sent_at + repeat]
-    ended = [one for key, one in reported.items() if key not in there]
+    ended = _ended(delivery.reported, view)
     if not (fresh or lasting or ended or test):
         return None
-    return message_of(alert.name, fresh, lasting, ended, now, test=test)
+    return message_of(alert.name, fresh, lasting, ended, now)
 
 
 def _key(one: ReportedProblem) -> tuple[str, str]:
@@ -143,15 +163,22 @@ def _after_message(
                 sent_at=now if last is None or again else last.sent_at,
             )
         )
-    return Delivery(to=delivery.to, generation=alert.generation, message=number, sent_at=now, reported=tuple(reported))
+    return Delivery(
+        to=delivery.to,
+        generation=alert.generation,
+        message=number,
+        sent_at=now,
+        reported=tuple(reported),
+        ended=_ended(delivery.reported, view),
+    )
 
 
-def _ready(status: AlertStatus, to: Sequence[Destination]) -> Condition:
+def _ready(status: AlertStatus) -> Condition:
     failed = next((one for one in status.deliveries if one.problem), None)
     if failed is not None:
         return condition("Ready", False, "Undeliverable", f"cannot reach {failed.to}: {failed.problem}")
     last = "" if status.last_sent_at is None else f"; last message at {rfc3339(float(int(status.last_sent_at)))}"
-    names = ", ".join(one.label for one in to)
+    names = ", ".join(one.to for one in status.deliveries)
     return condition("Ready", True, "Watching", f"{counted(status.open, 'open problem')}{last}, to {names}")
 
 

@@ -22,13 +22,13 @@ def message_of(
     lasting: Sequence[Problem],
     ended: Sequence[ReportedProblem],
     now: float,
-    *,
-    test: bool,
 ) -> Document:
-    """Subject, text and items of a message. `lasting` were reported before, `ended` are over."""
+    """Subject, text and items of a message. `lasting` were reported before, `ended` are over.
+
+    A message without problems is a test.
+    """
     subject = _subject(fresh, lasting, ended)
     sections = (
-        [TEST] if test else [],
         _section("", [_line(one) for one in fresh]),
         _section("Still there:", [_line(one) for one in lasting]),
         _section("Over:", [_ended_line(one, now) for one in ended]),
@@ -38,7 +38,7 @@ def message_of(
         *(_item("problem", one) for one in (*fresh, *lasting)[:LISTED]),
         *({"state": "over", "resource": one.resource, "condition": one.condition} for one in ended[:LISTED]),
     ]
-    return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text, "items": items}
+    return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST, "items": items}
 
 
 def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequence[ReportedProblem]) -> str:
@@ -63,6 +63,8 @@ def _section(title: str, lines: list[str]) -> list[str]:
 
 def _line(one: Problem) -> str:
     name, words = name_of(one), one.message or one.reason
+    if one.unready not in words:
+        words = one.unready if words in one.unready else f"{words.rstrip('.')}; {one.unready}"
     return f"- {name} since {rfc3339(float(int(one.since)))}: {words}\n  rmctl why {_target(one)}"
 
 

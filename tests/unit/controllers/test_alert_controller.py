@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.controllers.kinds.alert.controller import AlertController, AlertView
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.resources.kinds.alert import Alert, AlertSpec, AlertStatus
+from rmctl.resources.kinds.alert import Alert, AlertSpec, AlertStatus, WatchedProblem
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.problem import Problem
@@ -59,6 +59,8 @@ class Watch:
         self.alert = replace(self.alert, status=decision.status)
         for effect in decision.effects:
             self.records[effect.key] = self.record(effect, "applied" if delivered else "pending")
+        for key in decision.cancel:
+            self.records[key] = replace(self.records[key], cancelled=True)
         return list(decision.effects)
 
     def record(self, effect: Effect, state: str, error: str | None = None) -> EffectRecord:
@@ -187,6 +189,41 @@ def test_a_slow_destination_delays_no_other_one_and_misses_nothing():
     watch.records[first.key] = watch.record(first, "rejected", "Connection refused; gave up after an hour")
     (sent,) = watch.after(100).run()
     assert (sent.target, sent.request["subject"]) == ("ops@example.org", "rmctl: bundle/site NoCopyRunning")
+
+
+def test_an_end_is_told_again_if_its_message_was_given_up(watch):
+    watch.problem("site")
+    watch.after(30).run()
+    watch.over("site")
+    for _ in range(2):
+        (lost,) = watch.after(3600).run(delivered=False)
+        assert watch.run() == []
+        watch.records[lost.key] = watch.record(lost, "rejected", "gave up after an hour")
+    assert watch.after(3600).text().startswith("Over:\n- bundle/site Available")
+    assert watch.after(3600).run() == []
+
+
+def test_a_destination_that_was_removed_gets_no_message_any_more():
+    watch = Watch(OPS, CHAT)
+    watch.run(delivered=False)
+    watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [CHAT]}), generation=2)
+    watch.run()
+    assert [one.target for one in watch.records.values() if one.cancelled] == ["ops@example.org"]
+
+
+def test_a_destination_that_is_named_twice_gets_one_message():
+    assert len(Watch(OPS, OPS).run()) == 1
+
+
+def test_the_status_lists_when_each_problem_is_due(watch):
+    watch.problem("late", "Stalled", reason="InvalidSpec")
+    watch.problem("never", "Ready", reason="Starting")
+    watch.problem("soon")
+    watch.run()
+    assert watch.alert.status.problems == (
+        WatchedProblem(resource="bundle/soon", reason="NoCopyRunning", due_at=watch.now + 30),
+        WatchedProblem(resource="bundle/late", reason="InvalidSpec", due_at=watch.now + 300),
+    )
 
 
 def test_only_the_named_conditions_and_reasons_are_reported():
