@@ -22,6 +22,8 @@ def member_document(entry: JobEntry, merged: Document, member: int) -> Document:
     """
     requirements = dict(merged.get("requirements", {}))
     given = requirements.get(PORTS, ())
+    for port in given:
+        port_of_member(port, entry.count)  # all members raise the same error, so that it is told once
     ports = [port_of_member(port, member) for port in given]
     if ports:
         requirements[PORTS] = ports

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_references import changed_peers, job_references
+from rmctl.resources.kinds.job_references import changed_peers, job_references, reference_of
 
 
 def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
@@ -13,7 +13,31 @@ def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
 
     With a reload signal, files are written again instead.
     """
-    changed = changed_peers(spec.peers, before)
+    return _restarting(spec, changed_peers(spec.peers, before))
+
+
+def restarts_for_peers(spec: JobSpec, present: Collection[JobSpec], wanted: Collection[JobSpec]) -> bool:
+    """Whether a job restarts because jobs of its bundle that it refers to get other ports, or another count.
+
+    `present` and `wanted` are all jobs of the bundle, before and after a change. A run by the clock is not restarted.
+    """
+    changed = [key for key in spec.peers if _ports(key, spec.role, present) != _ports(key, spec.role, wanted)]
+    return not spec.by_clock and bool(_restarting(spec, changed))
+
+
+def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, list[str]]:
+    """The number of the first host port, if there is one, of each job of this copy that a reference names."""
+    reference = reference_of(key)
+    return {
+        job.job_name: [port.partition("/")[0] for port in job.requirements.host_ports[:1]]
+        for job in jobs
+        if job.role == role
+        and reference.bundle in ("", job.bundle)
+        and reference.job == (job.entry if reference.field == "all" else job.job_name)
+    }
+
+
+def _restarting(spec: JobSpec, changed: list[str]) -> list[str]:
     if not changed or spec.reload_signal is None:
         return changed
     fixed = {reference.key for reference in job_references(text for _, text in spec.texts_with_references())}

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.expansion import Expected, expand, restarts, template_names
 from rmctl.controllers.kinds.bundle.jobs import wanted_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
+from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
@@ -31,6 +32,11 @@ class BundleChange:
         """Whether the change ends the present instance of the job."""
         job = self.jobs.get(made.key.wire)
         return job is not None and restarts(job.spec, made.spec, job.status.run_fingerprint)
+
+    def restarts_in_place(self, job: Job) -> bool:
+        """Whether the job restarts on its node, since the change gives its references other values."""
+        present = [one.spec for one in self.jobs.values() if not one.deleting]
+        return restarts_for_peers(job.spec, present, [made.spec for made in self.expected])
 
     def released_at_once(self) -> Iterator[Job]:
         """The jobs that end, and those that are restarted first."""

@@ -196,6 +196,9 @@ def _placed(
     if own and not changed:
         current = min(own.values())
         node = view.node(current)
+        if job is not None and change.restarts_in_place(job):
+            said = "the addresses that it uses would change"
+            return Preview(name, current, node.tier if node else None, said, "restarts", tree=told)
         files = () if job is None else changed_files(job.spec, made.spec)
         said = f"would reload ({made.spec.reload_signal}): {', '.join(files)}" if files else f"runs on {current}"
         return Preview(name, current, node.tier if node else None, said, "runs", tree=told, reloads=files)

@@ -65,6 +65,7 @@ def fleet() -> Iterator[Fleet]:
 
 def test_a_site_lives_through_a_lost_node_a_change_and_a_database_that_moves(fleet: Fleet) -> None:
     the_servers_spread_and_know_themselves_and_the_database(fleet)
+    a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(fleet)
     a_change_leaves_two_of_three_ready_at_every_moment(fleet)
     the_proxy_follows_a_server_from_a_lost_node_and_keeps_its_process(fleet)
     the_servers_restart_for_a_database_that_has_moved(fleet)
@@ -106,6 +107,16 @@ def the_servers_spread_and_know_themselves_and_the_database(fleet: Fleet) -> Non
     assert pages == {f"{number} {PORT + number - 1} {db}:15432 plain" for number in (1, 2, 3)}
     described = fleet.rmctl("describe", "job/site/primary/db").out
     assert "Its address is used by\n  job/site/primary/web\n  job/site/primary/web-2\n" in described
+
+
+def a_plan_names_the_users_of_a_changed_port_and_warns_of_an_unknown_bundle(fleet: Fleet) -> None:
+    present = json.dumps(site("plain"))
+    ran = fleet.rmctl("plan", "-o", "json", "-f", "-", stdin=present.replace("15432", "15433"))
+    (item,) = json.loads(ran.out)["items"]
+    assert item["restarts"] == [f"site/primary/{name}" for name in ("db", "web", "web-2", "web-3")]
+    assert [one["job"] for one in item["placements"] if one["answer"] == "restarts"] == item["restarts"]
+    ran = fleet.rmctl("plan", "-f", "-", stdin=present.replace("job.db.address", "job.shop/db.address"))
+    assert 'there is no bundle "shop" yet' in ran.err
 
 
 def a_change_leaves_two_of_three_ready_at_every_moment(fleet: Fleet) -> None:

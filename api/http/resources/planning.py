@@ -44,7 +44,8 @@ class PlanRoutes:
 
         def apply_and_preview(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             results = batch.apply(tx, submissions, options, self._services.criteria)
-            return preview_changes(tx, self._services, results, traced=traced), pause_warnings(tx)
+            texts = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
+            return preview_changes(tx, self._services, results, traced=traced), (*pause_warnings(tx), *texts)
 
         plan, warnings = await self._threads.write(apply_and_preview, dry_run=True)
         return messages.json_response({"kind": "Plan", "apiVersion": "rmctl/v1", **plan}, warnings=warnings)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.admission import Lookups, expected
 from rmctl.controllers.expansion import interruptions, template_names
+from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.service_nodes import selects
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -175,6 +176,9 @@ def _interrupted_by_bundle(tx: Tx, bundle: Stored, lookups: Lookups) -> Interrup
     runs = {key: job.status.run_fingerprint for key, job in running.items()}
     found = interruptions({key: job.spec for key, job in running.items()}, new_jobs, runs)
     stay = {made.key for made in new_jobs}
+    present, wanted = [job.spec for job in jobs.values()], [made.spec for made in new_jobs]
+    others = [key for key in running if key not in (*found.restarts, *found.ends)]
+    users = [key for key in others if restarts_for_peers(jobs[key].spec, present, wanted)]
 
     def affected(keys: Iterable[JobKey]) -> tuple[AffectedJob, ...]:
         return tuple(
@@ -183,7 +187,7 @@ def _interrupted_by_bundle(tx: Tx, bundle: Stored, lookups: Lookups) -> Interrup
         )
 
     deleted = [key for key in jobs if key not in stay and key not in running]
-    return Interrupted(affected(found.restarts), affected(found.ends), affected(deleted))
+    return Interrupted(affected((*found.restarts, *users)), affected(found.ends), affected(deleted))
 
 
 def warn_of_lost_volumes(tx: Tx, deleted: Stored) -> tuple[str, ...]:

@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.peers import restarts_for_peers
 from rmctl.resources.kinds.job_references import shown_peers
 from rmctl.resources.names import Ref
 from tests.support.builders import a_job_entry
@@ -167,3 +170,27 @@ def test_a_change_and_a_new_address_do_not_take_two_members_at_once() -> None:
     known(placed(on, db="node-d")).change(web("db.address", count=3, env={"A": "1"}), a_job_entry("db")).run()
     changed = [name for name, job in on.jobs.items() if job.spec.env]
     assert (moved(on), changed) == (["web"], ["ch.primary.web"])
+
+
+LISTED = {"files": {"upstream": {"each": "web", "text": "${each.address}"}}}
+
+
+@pytest.mark.parametrize(
+    ("proxy", "count", "restarts"),
+    [
+        ({"env": {"TO": "${job.web.all}"}}, 3, True),
+        ({"env": {"TO": "${job.web.all}"}}, 2, False),
+        ({"env": {"TO": "${job.web.address}"}}, 3, False),
+        ({"env": {"TO": "${job.shop/web.all}"}}, 3, False),
+        (LISTED, 1, True),
+        (LISTED | {"reloadSignal": "HUP"}, 1, False),
+    ],
+)
+def test_a_plan_foresees_whom_another_count_restarts(proxy: dict[str, Any], count: int, restarts: bool) -> None:
+    def specs(members: int) -> dict[str, Any]:
+        on = BundleStage.of(a_job_entry(count=members, **WEB_PORT), a_job_entry("proxy", **proxy))
+        on.run()
+        return {name: job.spec for name, job in on.jobs.items()}
+
+    present = specs(2)
+    assert restarts_for_peers(present["ch.primary.proxy"], present.values(), specs(count).values()) is restarts

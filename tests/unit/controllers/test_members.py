@@ -137,8 +137,8 @@ def test_members_that_must_not_share_a_node() -> None:
         ([a_job_entry("x" * 62, count=2)], "spec.jobs[0].jobName: at most 61 characters with count: 2"),
         ([a_job_entry(separateFrom=["web"])], "spec.jobs[0].separateFrom: web → web"),
         (
-            [a_job_entry(count=3, **ports("65534+/tcp"))],
-            f'{PORTS}: "65534+/tcp" gives member 3 the port 65536; 65535 is the highest',
+            [a_job_entry(count=5, **ports("65534+/tcp"))],
+            f'{PORTS}: "65534+/tcp" gives member 5 the port 65538; 65535 is the highest',
         ),
         (
             [a_job_entry(count=2, command=["serve", "${port}"])],
