@@ -67,11 +67,12 @@ class MoveLaws:
         if move is None or move.phase != "stoppingSource" or move.migration in self._interrupting:
             return
         self._interrupting.add(move.migration)
-        for mate in self._world.watcher.jobs.values():
+        mates = [one for one in self._world.watcher.jobs.values() if one.spec.bundle == job.spec.bundle]
+        for mate in mates:
             grouped = mate.spec.role == job.spec.role and mate.spec.job_name in job.spec.co_locate_with
             if grouped and mate.status.node == move.source_node and (mate.status.move is None or mate.status.move.over):
                 self._world.fail(f"{job.ref} leaves {move.source_node} without {mate.ref}")
-        copies = [one for one in self._world.watcher.jobs.values() if one.spec.job_name == job.spec.job_name]
+        copies = [one for one in mates if one.spec.job_name == job.spec.job_name]
         other = next((one for one in copies if one.spec.role != job.spec.role and not one.deleting), None)
         forced = move.migration in self._forced or self._world.watcher.drains.is_taken(move.source_node)
         if other is None or move.strategy != "stopThenStart" or forced:
