@@ -18,7 +18,9 @@ def a_hook() -> Iterator[tuple[str, queue.Queue[Any]]]:
 
     class Hook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            calls.put((dict(self.headers), json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
+            calls.put(
+                ({**self.headers, "path": self.path}, json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            )
             self.send_response(204)
             self.end_headers()
 
@@ -28,6 +30,6 @@ def a_hook() -> Iterator[tuple[str, queue.Queue[Any]]]:
     with ThreadingHTTPServer(("127.0.0.1", 0), Hook) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
-        yield f"http://127.0.0.1:{server.server_port}/room?key=1", calls
+        yield f"http://127.0.0.1:{server.server_port}/büro 1?key=%2F", calls
         server.shutdown()
         thread.join()
