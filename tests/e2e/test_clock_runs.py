@@ -29,7 +29,7 @@ ALERT = """\
 apiVersion: rmctl/v1
 kind: alert
 metadata: {name: ops}
-spec: {to: [{url: {secret: chat, key: hook}}], repeatHours: 0}
+spec: {to: [{url: {secret: chat, key: hook}}]}
 """
 
 
@@ -116,7 +116,10 @@ def test_both_changes_of_summer_time(fleet: Fleet) -> None:
 
 def test_a_night_in_which_every_try_fails_is_followed_by_a_better_one(fleet: Fleet, hook) -> None:
     def next_message() -> list[tuple[str, str]]:
-        return [(item["state"], item["resource"]) for item in calls.get()[1]["items"]]
+        """Once its delivery is on record: a jump of the clock would end the lease before, and it would come again."""
+        _, message = calls.get()
+        until(lambda: "pending" not in fleet.rmctl("get", "effects", "alert/ops").out)
+        return [(item["state"], item["resource"]) for item in message["items"]]
 
     on, (url, calls) = Stage(fleet, "2026-12-23T12:00:00Z"), hook
     fleet.rmctl("secret", "set", "chat", "hook", stdin=url)
