@@ -20,6 +20,7 @@ SUITES = (
     "placement",
     "devices",
     "client",
+    "pages",
     "start",
     "lost",
     "agents",

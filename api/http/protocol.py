@@ -26,8 +26,19 @@ class PeerProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        send_at_once(transport)
         identity = {"peer": peer_of(transport), "certificate": certificate_of(transport)}
         self.app_state = {**self.app_state, **{key: value for key, value in identity.items() if value is not None}}
+
+
+def send_at_once(transport: asyncio.BaseTransport) -> None:
+    """Turn off Nagle's algorithm, which holds a body back for the 40 ms until its headers are acknowledged.
+
+    asyncio does so only for sockets that were made with IPPROTO_TCP.
+    """
+    connection = transport.get_extra_info("socket")
+    if connection is not None and connection.family != socket.AF_UNIX:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def peer_of(transport: asyncio.BaseTransport) -> Peer | None:

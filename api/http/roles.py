@@ -48,7 +48,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         (
             "/", "/api", "/apis", "/apis/rmctl", ROOT, "/api/v1", "/openapi/v2", "/openapi/v3",
             "/openapi/v3/api/v1", "/openapi/v3/apis/rmctl/v1", "/version", "/metrics",
-            "/ui", "/ui/", "/ui/moves", "/ui/fleet", "/ui/runs", "/ui/runs/{run}", "/ui/kinds",
+            "/ui", "/ui/", "/ui/moves", "/ui/fleet", "/ui/runs", "/ui/runs/{run}", "/ui/kinds", "/ui/cost",
             "/ui/{plural}", "/ui/{kind}/{name}",
             "/ui/job/{name}/log", "/ui/job/{name}/log/text",
             f"{ROOT}/server", f"{ROOT}/server/authority",

@@ -27,6 +27,7 @@ from rmctl.placement.explain.explanation import (
     tree,
     would_fit,
 )
+from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
@@ -51,6 +52,8 @@ class Explanation:
     would_fit: tuple[str, ...]
     command: str | None = None
     """The first command that `would_fit` names."""
+    rejections: tuple[Rejection, ...] = ()
+    """The refused nodes, each with the first filter that refuses it."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +114,8 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
     told = trace(request, view, policy)
     help_ = would_fit(request, view, policy) if told.outcome == "unschedulable" else ()
     command = next((suggestion.command for suggestion in help_ if suggestion.command), None)
-    return Explanation(told.sentence, _nodes(told), tuple(map(_suggested, help_)), command)
+    rejections = plan(request, view, policy).rejections
+    return Explanation(told.sentence, _nodes(told), tuple(map(_suggested, help_)), command, rejections)
 
 
 def _nodes(told: Trace) -> tuple[tuple[str, str], ...]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from sqlalchemy import insert, select, update
 
+from rmctl.placement.request import DRIVER_PREFIX
 from rmctl.resources.conditions import Condition, condition, merge
 from rmctl.resources.kinds.node import Amount
 from rmctl.resources.names import Ref
@@ -14,7 +15,7 @@ from rmctl.resources.records.agent_report import Inventory, LogTail, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
-from rmctl.store.db.tables import node_scalars, pool_rollup
+from rmctl.store.db.tables import allocations, node_scalars, pool_rollup
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import checksum
@@ -29,7 +30,8 @@ EXIT = "exit 2 after 3s: manifest.yaml: no such file"
 
 def put(tx: Tx, ref: Ref, spec: dict[str, Any], *conditions: Condition, owner: str | None = None, **status: Any) -> Any:
     """A resource whose controller has written this status."""
-    made = resources.create(tx, ref, spec, owner=owner)
+    labels = {f"{DRIVER_PREFIX}process": "true"} if ref.kind == "node" else {}
+    made = resources.create(tx, ref, spec, owner=owner, labels=labels)
     found = merge((), conditions, generation=1, now=tx.now)
     fields = {"conditions": found, "observed_generation": 1, **status}
     return resources.replace_status(tx, made, made.status.model_copy(update=fields))
@@ -47,8 +49,10 @@ def fill(write: Callable[[Callable[[Tx], None]], Any], jobs: int = 10_000, count
             _job(tx, number, count)
         rows = [_row(tx, Ref("bundle", _name(FIRST_RUNNING), "default"))]
         rows.append(_row(tx, Ref("job", f"{_name(FIRST_RUNNING)}.primary.encode", "default")))
+        claim = dict(tx.execute(select(allocations)).one()._mapping)
         for some in _batches(FIRST_RUNNING + 1, jobs, 1000):
             tx.write(insert(table), [_copy(row, number, count) for number in some for row in rows])
+            tx.write(insert(allocations), [claim | _claim(number, count) for number in some])
 
     write(fill)
 
@@ -85,6 +89,17 @@ def _copy(row: dict[str, Any], number: int, count: int) -> dict[str, Any]:
     return {**found, "checksum": checksum(found)}
 
 
+def _claim(number: int, count: int) -> dict[str, Any]:
+    node, job = _where(number, count), f"{_name(number)}.primary.encode"
+    return {
+        "id": f"a-{number}",
+        "uid": f"job-{number}",
+        "owner_name": job,
+        "node": node,
+        "pool": node.partition("-")[0],
+    }
+
+
 def _machines(tx: Tx, count: int) -> None:
     for pool in POOLS:
         put(tx, Ref("pool", pool), a_pool(), condition("Ready", True, "HasCapacity", f"has {count // 3} nodes"))
@@ -106,6 +121,7 @@ def _job(tx: Tx, number: int, count: int) -> None:
     bundle = put(tx, Ref("bundle", name, "default"), a_bundle(pool=pool), ready)
     spec, ref = a_job_spec("encode", bundle=name, pool=pool), Ref("job", f"{name}.primary.encode", "default")
     if number < WAITING:
+        spec["requirements"]["requiredGpuCapacity"] = 1
         put(tx, ref, spec, condition("Ready", False, "NoFit", NO_GPU), owner=bundle.uid, phase="pending")
     elif number < FIRST_RUNNING:
         failing = condition("Ready", False, "CrashLooping", EXIT)

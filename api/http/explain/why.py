@@ -65,9 +65,13 @@ class Reasons(NamedTuple):
     steps: tuple[str, ...]
 
 
-def why(tx: Tx, resource: Stored, explanation: Explanation | None) -> Reasons:
-    """`explanation` is the placer's, for a pending job."""
-    evidence, steps = BY_KIND.get(resource.ref.kind, _other)(tx, resource)
+Findings = tuple[list[Section], tuple[str, ...]]
+"""The sections that are special to a kind, and the commands to try next."""
+
+
+def why(tx: Tx, resource: Stored, explanation: Explanation | None, known: Findings | None = None) -> Reasons:
+    """`explanation` is the placer's, for a pending job. A caller that has the findings passes them as `known`."""
+    evidence, steps = known or BY_KIND.get(resource.ref.kind, _other)(tx, resource)
     if explanation is not None and explanation.command and next_steps.has_no_place(resource):
         steps = (explanation.command,)
     waiting = _waiting(explanation, helps=not next_steps.has_no_program(resource)) if explanation is not None else ()
@@ -211,14 +215,19 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
 def _pool(tx: Tx, pool: Pool) -> tuple[list[Section], tuple[str, ...]]:
     members = [node for node in resources.list_all(tx, "node") if node.spec.pool == pool.name]
     jobs = resources.pending_jobs(tx, pool.name)
+    return explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)))
+
+
+def explain_pool(pool: Pool, members: tuple[Row, ...], jobs: tuple[Row, ...]) -> Findings:
+    """Each row of its nodes and waiting jobs has the name, and status, reason and message of Ready."""
     sections = [
         Section("Tiers", machines.tiers(pool)),
         Section("Refused by the cloud", machines.refused(pool)),
-        Section("Nodes", tuple(map(_child, members))),
-        Section("Jobs that wait", tuple(map(_child, jobs))),
+        Section("Nodes", members),
+        Section("Jobs that wait", jobs),
     ]
     if jobs:
-        return sections, (f"rmctl why {jobs[0].ref}",)
+        return sections, (f"rmctl why {jobs[0][0]}",)
     if not members:
         return sections, (f"rmctl node join NAME --pool {pool.name}",)
     return sections, (f"rmctl describe {pool.ref}",)

@@ -12,6 +12,8 @@ from rmctl.api.http import messages
 from rmctl.api.http.pages import forms, render
 from rmctl.api.http.pages.actions import ACTIONS, Action, Question, Target
 from rmctl.api.http.pages.forms import Forms, Purpose, reader_of
+from rmctl.api.http.pages.frame import read_frame
+from rmctl.api.http.pages.index import Index
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Services
@@ -41,7 +43,8 @@ class Ask(NamedTuple):
 class Acting:
     """Runs actions for callers whose role allows them."""
 
-    def __init__(self, services: Services, threads: Threads) -> None:
+    def __init__(self, services: Services, threads: Threads, index: Index) -> None:
+        self._index = index
         self._services = services
         self._threads = threads
         self.forms = Forms(services.token())
@@ -73,7 +76,8 @@ class Acting:
         token = self.forms.issue(_purpose(request, target), self._services.now())
         path = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         ask = Ask(action.title, target.title, path, target.page, token, question, refused)
-        frame = {"server": self._services.server, "caller": messages.caller(request), "is_live": False}
+        frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx)))
+        frame |= {"server": self._services.server, "caller": messages.caller(request), "is_live": False}
         return render.plain_response(render.render("ask", ask=ask, **frame), 409 if refused else 200, HEADERS)
 
 

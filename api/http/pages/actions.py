@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -16,7 +17,7 @@ from rmctl.api.http.pages.render import HOME, address
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Caller
-from rmctl.api.http.summary import counted
+from rmctl.api.http.summary import condition, counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import people, shown
@@ -86,6 +87,8 @@ class Target(NamedTuple):
 
     @property
     def title(self) -> str:
+        if self.kind == "server":
+            return "the server"
         return shown(self.kind, str(self.document["metadata"].get("key") or self.name))
 
     @property
@@ -167,7 +170,7 @@ async def _start(request: Request, target: Target, _form: Form) -> str:
 
 async def _ask_cordon(request: Request, target: Target) -> Question:
     warnings = await patch(request, target, {"spec": {"cordoned": True}}, dry_run=True)
-    sentence = f"It takes no new jobs. {counted(len(target.jobs), 'job runs', 'jobs run')} on there."
+    sentence = f"It takes no new jobs. {counted(len(target.jobs), 'job runs', 'jobs run')} there and will stay."
     return Question(sentence, (), warnings, (Field("reason", "Reason, which others see"),))
 
 
@@ -193,7 +196,7 @@ async def _ask_drain(request: Request, target: Target) -> Question:
     stuck = sum(not job.get("fits") for job in jobs)
     sentence = f"It takes no new jobs, and {counted(len(jobs), 'job moves', 'jobs move')} to other nodes."
     if stuck:
-        sentence += f" {counted(stuck, 'job has', 'jobs have')} no other place now, and waits here for one."
+        sentence += f" {counted(stuck, 'job has', 'jobs have')} no other place now, and must wait here for one."
     fields = (
         Field("reason", "Reason, which others see"),
         Field("timeout", "Give up after", "30 minutes,1 hour,4 hours"),
@@ -273,6 +276,47 @@ async def _delete(request: Request, target: Target, form: Form) -> str:
     return f"{target.title} is being deleted. To take it back within a day: `rmctl undo {target.title}`."
 
 
+async def _ask_migrate(request: Request, target: Target) -> Question:
+    warnings = await _create_migration(request, target, {}, DRY_RUN)
+    sentence = f"It moves from {target.field('status', 'node')} to another node, and stays if none has room."
+    fields = (Field("node", "New node, or empty for the best one"), Field("reason", "Reason, which others see"))
+    return Question(sentence, (), warnings, fields)
+
+
+async def _migrate(request: Request, target: Target, form: Form) -> str:
+    await _create_migration(request, target, form, {})
+    return (
+        f"{target.title} is being moved. To take it back: `rmctl migration abort {people(target.name)} --reason WHY`."
+    )
+
+
+async def _create_migration(request: Request, target: Target, form: Form, query: Mapping[str, str]) -> tuple[str, ...]:
+    asked = {"job": people(target.name), "targetNodeId": form.get("node"), "reason": form.get("reason")}
+    spec = {name: value for name, value in asked.items() if value}
+    body = {"apiVersion": "rmctl/v1", "kind": "migration", "metadata": {"name": secrets.token_hex(4)}, "spec": spec}
+    path = f"{ROOT}/namespaces/{quote(target.project)}/migrations"
+    return (await call(request, "POST", path, body, query={"fieldManager": MANAGER, **query})).warnings
+
+
+async def _ask_abort(_request: Request, target: Target) -> Question:
+    sentence = f"The move ends, and job/{target.field('spec', 'job')} stays on its node."
+    return Question(sentence, fields=(Field("reason", "Reason, which others see", required=True),))
+
+
+async def _abort(request: Request, target: Target, form: Form) -> str:
+    await patch(request, target, {"spec": {"abort": {"reason": form.get("reason")}}})
+    return f"{target.title} is being aborted."
+
+
+def _is_movable(target: Target) -> bool:
+    runs = target.kind == "job" and _is_active(target) and target.field("status", "phase") == "running"
+    return runs and not target.field("status", "migration") and not target.field("spec", "nodeService")
+
+
+def _is_abortable(target: Target) -> bool:
+    return target.kind == "migration" and condition(target.document, "Abortable").get("status") == "True"
+
+
 def _is_active(target: Target) -> bool:
     return target.field("spec", "active") is not False
 
@@ -291,6 +335,8 @@ ACTIONS: Mapping[str, Action] = {
     "restart": Action("Restart", "operator", lambda it: it.kind in ("job", "bundle"), _ask_restart, _restart),
     "stop": Action("Stop", "operator", lambda it: it.kind == "job" and _is_active(it), _ask_stop, _stop),
     "start": Action("Start", "operator", lambda it: it.kind == "job" and not _is_active(it), _ask_start, _start),
+    "migrate": Action("Migrate", "operator", _is_movable, _ask_migrate, _migrate),
+    "abort": Action("Abort", "operator", _is_abortable, _ask_abort, _abort),
     "cordon": Action("Cordon", "operator", lambda it: it.kind == "node" and not _is_closed(it), _ask_cordon, _cordon),
     "uncordon": Action(
         "Uncordon", "operator", lambda it: it.kind == "node" and _is_closed(it), _ask_uncordon, _uncordon

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
+import shlex
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
@@ -41,6 +43,8 @@ class Cause(NamedTuple):
     href: str
     command: str
     """Explains the first of them."""
+    key: str
+    """Stays the same while resources with this cause come and go."""
 
     @property
     def more(self) -> int:
@@ -54,20 +58,20 @@ def causes(lines: Lines, now: float) -> tuple[Cause, ...]:
     blamed = {line.owner for line in problems if line.owner}
     for line in problems:
         if line.uid not in blamed:  # its jobs say more
-            groups.setdefault((line.kind, line.reason, _pattern(line)), []).append(line)
+            groups.setdefault(_key(line), []).append(line)
     ranked = sorted(groups.values(), key=lambda group: _rank(lines, group))
     return tuple(_cause(group, now) for group in ranked)
 
 
-def _pattern(line: Line) -> str:
-    """The message without what differs between resources with the same problem."""
-    return NUMBER.sub("#", line.message.replace(line.name, "").replace(line.node or "\0", ""))
+def _key(line: Line) -> tuple[str, str, str]:
+    """Kind, reason, and the message without what differs between resources with the same problem."""
+    return line.kind, line.reason, NUMBER.sub("#", line.message.replace(line.name, "").replace(line.node or "\0", ""))
 
 
 def _rank(lines: Lines, group: Sequence[Line]) -> tuple[int, int, float]:
     """Services that are down, then what will not go on by itself, then the rest; large groups first."""
     first = group[0]
-    owners = (lines.by_uid.get(line.owner or "") for line in group)
+    owners = (lines.odd.get(line.owner or "") for line in group)
     if any(line.down for line in group) or any(owner is not None and owner.down for owner in owners):
         level = 0
     elif any(line.stalled for line in group):
@@ -100,7 +104,8 @@ def _cause(group: Sequence[Line], now: float) -> Cause:
         len(group),
         tuple(Member(line.name, _address(line)) for line in members),
         _rows(group) if len(group) > 1 else _address(first),
-        f"rmctl why{project} {first.kind}/{first.name}",
+        f"rmctl why{project} {shlex.quote(f'{first.kind}/{first.name}')}",
+        hashlib.sha256(repr(_key(first)).encode()).hexdigest()[:12],
     )
 
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 from rmctl.api.http.envelope import DEFAULT_PROJECT
-from rmctl.api.http.explain.why import Section, exit_cells, why
+from rmctl.api.http.explain.why import Findings, Section, exit_cells, explain_pool, why
 from rmctl.api.http.pages.charts import WIDTH, Hour, Part, hour
-from rmctl.api.http.pages.entries import Entry, Event, Room, entry, events_of, rooms
-from rmctl.api.http.pages.render import address, log_address
+from rmctl.api.http.pages.devices import NodeDevice, list_devices
+from rmctl.api.http.pages.entries import Entry, Event, Named, Room, entry, events_of, rooms
+from rmctl.api.http.pages.funnel import Stage, funnel
+from rmctl.api.http.pages.index import Line, Lines
+from rmctl.api.http.pages.output import Cleaner
+from rmctl.api.http.pages.render import HOME, address, log_address
+from rmctl.api.http.pages.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.presentation import show
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.resources.records import effect_document
@@ -20,9 +26,11 @@ from rmctl.api.http.summary import condition, fixed_tiers, moment, ready
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import job_key, label_problem, shown
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.event import CHRONICLE
+from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BY_NAME, stored_kind
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire
@@ -134,31 +142,41 @@ class Detail(NamedTuple):
     effects: tuple[Effect, ...]
     events: tuple[Event, ...]
     document: Document
+    funnel: tuple[Stage, ...]
+    devices: tuple[NodeDevice, ...]
+    trends: tuple[Trend, ...]
 
 
-def detail(tx: Tx, resource: Stored, explanation: Explanation | None) -> Detail:
+def detail(
+    tx: Tx, lines: Lines, resource: Stored, explanation: Explanation | None, named: Sequence[Named] = ()
+) -> Detail:
     document, project, pause = show(tx, resource), resource.project, pause_notice(tx)
     name = shown(resource.ref.kind, resource.key)
     tiers = fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
-    reasons = why(tx, resource, explanation)
+    reasons = why(tx, resource, explanation, _explain_pool(lines, resource) if isinstance(resource, Pool) else None)
     owned = sorted(resources.children(tx, resource.uid), key=lambda child: (child.ref.kind, child.name))
+    projects = _projects_of_jobs(lines, resource)
     elsewhere = (*SHOWN_IN_FULL, "Jobs") if owned else SHOWN_IN_FULL
     return Detail(
         name,
         resource.ref.kind,
         stored_kind(resource.ref.kind).plural,
-        f"rmctl why{f' -p {project}' if project not in ('', DEFAULT_PROJECT) else ''} {name}",
+        f"rmctl why{f' -p {project}' if project not in ('', DEFAULT_PROJECT) else ''} {shlex.quote(name)}",
         reasons.sentence.removesuffix(pause).rstrip() if pause else reasons.sentence,
         _ready_since(document),
         entry(document, tx.now, tiers),
         _owner(tx, resource),
-        _facts(document),
+        _facts(document, named),
         _output(tx, resource),
         _attempts(tx, resource),
         _changes(tx, resource),
         tuple(entry(to_wire(child), tx.now) for child in owned[:MOST_OWNED]),
         max(0, len(owned) - MOST_OWNED),
-        tuple(_evidence(section, project) for section in reasons.sections if not section.title.startswith(elsewhere)),
+        tuple(
+            _evidence(section, project, projects)
+            for section in reasons.sections
+            if not section.title.startswith(elsewhere)
+        ),
         reasons.steps,
         _conditions(document, tx.now),
         tuple(filter(None, rooms(tx, [document]))) if resource.ref.kind == "node" else (),
@@ -166,7 +184,27 @@ def detail(tx: Tx, resource: Stored, explanation: Explanation | None) -> Detail:
         _effects(tx, resource.uid),
         events_of(tx, events.list_for(tx, uid=resource.uid, limit=EVENTS, without=CHRONICLE)),
         document,
+        funnel(explanation),
+        list_devices(tx, resource.name) if resource.ref.kind == "node" else (),
+        _trends(tx, resource.name) if isinstance(resource, Pool) else (),
     )
+
+
+def _explain_pool(lines: Lines, pool: Pool) -> Findings:
+    """From the index, since `why` would read every node and job. Nodes that are not ready come first."""
+
+    def rows(found: Iterable[Line]) -> tuple[tuple[str, ...], ...]:
+        inside = (line for line in found if line.pool == pool.name)
+        ordered = sorted(inside, key=lambda line: (line.ready == "True", line.project, line.stored_name))
+        return tuple((f"{line.kind}/{line.name}", line.ready, line.reason, shortened(line.message)) for line in ordered)
+
+    return explain_pool(
+        pool, rows(lines.of("node")), rows(job for job in lines.odd.values() if job.kind == "job" and job.pending)
+    )
+
+
+def _trends(tx: Tx, pool: str) -> tuple[Trend, ...]:
+    return tuple(trend for period in (DAY, MONTH) for trend in read_trends(tx, period, pool).values())
 
 
 def _ready_since(document: Document) -> float:
@@ -175,7 +213,7 @@ def _ready_since(document: Document) -> float:
     return (moment(found.get("lastTransitionTime")) or 0.0) if ready(document).reason == found.get("reason") else 0.0
 
 
-def _facts(document: Document) -> tuple[Fact, ...]:
+def _facts(document: Document, named: Sequence[Named]) -> tuple[Fact, ...]:
     """What people look up most: where it is, what it asks for, and how it is labelled."""
     spec, status, metadata = document.get("spec") or {}, document.get("status") or {}, document["metadata"]
     found = [
@@ -183,6 +221,7 @@ def _facts(document: Document) -> tuple[Fact, ...]:
         for kind, name in (("node", status.get("node") or spec.get("node")), ("pool", spec.get("pool")))
         if name and kind != document["kind"]
     ]
+    found += [Fact(column.title, column.read(document)) for column in named]
     asked = spec.get("requirements")
     if isinstance(asked, dict):
         wanted = ((UNITS_ASKED[name], asked[name]) for name in UNITS_ASKED if asked.get(name))
@@ -197,7 +236,7 @@ def _facts(document: Document) -> tuple[Fact, ...]:
 
 def _output(tx: Tx, resource: Stored) -> str:
     tail = select_tail(nodes.list_log_tails(tx, resource.uid), previous=False) if resource.ref.kind == "job" else None
-    return "" if tail is None else "\n".join(tail.text.decode("utf-8", "replace").splitlines()[-LAST_LINES:])
+    return "" if tail is None else "\n".join(Cleaner().clean(tail.text, last=True).splitlines()[-LAST_LINES:])
 
 
 def _attempts(tx: Tx, resource: Stored) -> tuple[Attempt, ...]:
@@ -247,21 +286,36 @@ def _value(value: object) -> str:
     return text if len(text) <= MOST_VALUE else f"{text[:MOST_VALUE]}…"
 
 
-def _evidence(section: Section, project: str) -> Evidence:
+def _projects_of_jobs(lines: Lines, resource: Stored) -> Mapping[str, set[str]]:
+    """`why` names the jobs of a node, drain or pool without their projects, which their links need."""
+    found: dict[str, set[str]] = {}
+    name, is_pool = resource.name, isinstance(resource, Pool)
+    for job in () if resource.project else lines.of("job"):
+        if (job.pending and job.pool == name) if is_pool else job.node == name:
+            found.setdefault(f"job/{job.name}", set()).add(job.project)
+    return found
+
+
+def _evidence(section: Section, project: str, projects: Mapping[str, set[str]]) -> Evidence:
     lines = [row for row in section.rows if isinstance(row, str)]
     if lines and all(line.startswith("| ") for line in lines):
         return Evidence(section.title, (), "\n".join(line.removeprefix("| ") for line in lines))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
-    return Evidence(section.title, tuple(tuple(_cell(text, project) for text in row) for row in rows), "")
+    return Evidence(
+        section.title, tuple(tuple(_cell(text, projects.get(text, {project})) for text in row) for row in rows), ""
+    )
 
 
-def _cell(text: str, project: str) -> Cell:
+def _cell(text: str, projects: set[str]) -> Cell:
+    """A name that several projects have leads to the list of them."""
     word, slash, name = text.partition("/")
     kind = BY_NAME.get(word)
     key = job_key(name) if word == "job" else None
     if kind is None or not slash or (key is None and label_problem(name)):
         return Cell(text, "")
-    return Cell(text, address(word, key.wire if key else name, project if kind.namespaced else ""))
+    if len(projects) > 1:
+        return Cell(text, f"{HOME}/{kind.plural}?q={name}")
+    return Cell(text, address(word, key.wire if key else name, min(projects) if kind.namespaced else ""))
 
 
 def _owner(tx: Tx, resource: Stored) -> tuple[str, str]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.api.http.pages.charts import Bar, Claimed, bar
 from rmctl.api.http.pages.index import Line, line_of
 from rmctl.api.http.pages.render import address
-from rmctl.api.http.resources.lists import documents
+from rmctl.api.http.presentation import add_agent_facts
 from rmctl.api.http.resources.records import event_document
 from rmctl.api.http.summary import NO_TIERS, Tiers, moment, summarize
 from rmctl.resources.canonical_json import Document, canonical
@@ -17,8 +18,7 @@ from rmctl.resources.names import shown
 from rmctl.resources.records import progress
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.messages import shortened
-from rmctl.resources.registry import stored_kind
-from rmctl.store import listing, resources
+from rmctl.store import listing, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.events import EventRecord
@@ -121,15 +121,11 @@ def read_documents(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, Document]]
     """The resources of these lines in wire form and in this order, without those that are gone."""
     wanted = list(lines)
     rows = {row.uid: row for row in listing.rows_of(tx, [line.uid for line in wanted])}
-    by_kind: dict[str, list[str]] = {}
-    for uid, row in rows.items():
-        by_kind.setdefault(row.kind, []).append(uid)
-    found = {
-        uid: document
-        for kind, uids in by_kind.items()
-        for uid, document in zip(uids, documents(tx, stored_kind(kind), [rows[uid] for uid in uids]), strict=True)
-    }
-    return [(line_of(rows[line.uid]), found[line.uid]) for line in wanted if line.uid in found]
+    return [(line_of(rows[line.uid]), _document(tx, rows[line.uid])) for line in wanted if line.uid in rows]
+
+
+def _document(tx: Tx, row: Any) -> Document:
+    return add_agent_facts(json.loads(listing.text_of(row)), nodes.facts(tx, row.name) if row.kind == "node" else None)
 
 
 def read_rows(tx: Tx, lines: Iterable[Line], tiers: Tiers = NO_TIERS, named: Sequence[Named] = ()) -> tuple[Row, ...]:

@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.pages.devices import Model, count_models
 from rmctl.api.http.pages.entries import Row, read_rows
 from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import Tiers, counted
-from rmctl.store.capacity import fleet_rooms
+from rmctl.store.capacity import fleet_rooms, ledger
 from rmctl.store.capacity.fleet_rooms import DeviceCount, Room, Rooms
 from rmctl.store.db.transaction import Tx
 
 MOST_ODD = 50
-MOST_SQUARES = 1000
-"""Of a tier. Odd nodes come first, so that none is left out."""
+MOST_SQUARES = 400
+"""A map of more nodes counts them by how full they are."""
 STEPS = 10
 SHOWN = {"vcpu": "vCPU", "memory": "memory", "devices": "devices"}
 SIGNS = {"bad": "×", "unsure": "?", "idle": "…", "good": "–"}
@@ -45,7 +47,8 @@ class TierRoom(NamedTuple):
     devices: str
     price: str
     squares: tuple[Square, ...]
-    more: int
+    by_fill: tuple[int, ...]
+    """In place of squares: the number of usual nodes with each fill."""
 
 
 class PoolTiers(NamedTuple):
@@ -59,6 +62,9 @@ class Fleet(NamedTuple):
     odd: tuple[Row, ...]
     more_odd: int
     pools: tuple[PoolTiers, ...]
+    pool: str
+    """The only pool shown, or empty."""
+    devices: tuple[Model, ...]
 
 
 class View(NamedTuple):
@@ -70,6 +76,7 @@ class View(NamedTuple):
     closed: frozenset[str]
     shown: str
     now: float
+    has_squares: bool
 
     def is_odd(self, node: Line) -> bool:
         return node.ready != "True" or node.stored_name in self.closed
@@ -82,10 +89,14 @@ class View(NamedTuple):
         return Room(sum(one.number for one in counts), sum(one.number - one.free for one in counts))
 
 
-def fleet(tx: Tx, lines: Lines, shown: str) -> Fleet:
-    """Raises a 400 problem if `shown` is not a resource of the map."""
+def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
+    """Raises a 400 problem if `shown` is not a resource of the map, or `pool` is not a pool."""
     if shown not in SHOWN:
         raise bad_request(f'show: expected one of {", ".join(SHOWN)}, got "{printable(shown)}"')
+    pools = sorted(line.stored_name for line in lines.of("pool"))
+    if pool and pool not in pools:
+        raise bad_request(f'pool: expected one of {", ".join(pools)}, got "{printable(pool)}"')
+    nodes = [node for node in lines.of("node") if pool in ("", node.pool)]
     view = View(
         fleet_rooms.of_nodes(tx),
         fleet_rooms.devices_of_nodes(tx),
@@ -93,16 +104,29 @@ def fleet(tx: Tx, lines: Lines, shown: str) -> Fleet:
         fleet_rooms.closed_nodes(tx),
         shown,
         tx.now,
+        len(nodes) <= MOST_SQUARES,
     )
-    tiers, nodes = read_tiers(tx), lines.of("node")
+    tiers = read_tiers(tx)
     odd = sorted((node for node in nodes if view.is_odd(node)), key=lambda node: (node.ready, node.name))
     return Fleet(
         _sentence(nodes),
         shown,
-        read_rows(tx, odd[:MOST_ODD], tiers),
+        tuple(_with_blocks(tx, row) for row in read_rows(tx, odd[:MOST_ODD], tiers)),
         max(0, len(odd) - MOST_ODD),
-        tuple(_pools(lines, nodes, tiers, view)),
+        tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
+        pool,
+        count_models(tx, nodes),
     )
+
+
+def _with_blocks(tx: Tx, row: Row) -> Row:
+    """A node that is ready is odd because it takes no new jobs: its row says why, and since when."""
+    blocks = ledger.block_rows(tx, row.line.stored_name)
+    if row.look != "good" or not blocks:
+        return row
+    why = "; ".join(f"{block.reason}: {block.cause}" if block.cause else block.reason for block in blocks)
+    since = min(block.since for block in blocks)
+    return Row(row.entry._replace(reason="Closed", detail=why), row.line._replace(since=since), "unsure")
 
 
 def _sentence(nodes: Sequence[Line]) -> str:
@@ -111,12 +135,14 @@ def _sentence(nodes: Sequence[Line]) -> str:
     connected = sum(node.ready == "True" for node in nodes)
     if connected == len(nodes):
         return f"All {len(nodes):,} nodes are connected." if connected > 1 else "The only node is connected."
-    return f"{connected:,} of {counted(len(nodes), 'node', 'nodes')} {'is' if connected == 1 else 'are'} connected."
+    if len(nodes) == 1:
+        return "The only node is not connected."
+    return f"{connected:,} of {len(nodes):,} nodes {'is' if connected == 1 else 'are'} connected."
 
 
-def _pools(lines: Lines, nodes: Sequence[Line], tiers: Tiers, view: View) -> list[PoolTiers]:
-    grouped: dict[str, dict[str, list[Line]]] = {line.stored_name: {} for line in lines.of("pool")}
-    for node in sorted(nodes, key=lambda node: node.name):
+def _pools(pools: Sequence[str], nodes: Sequence[Line], tiers: Tiers, view: View) -> list[PoolTiers]:
+    grouped: dict[str, dict[str, list[Line]]] = {pool: {} for pool in pools}
+    for node in nodes:
         tier = node.tier or tiers.get(node.pool) or ""
         grouped.setdefault(node.pool, {}).setdefault(tier, []).append(node)
     return [
@@ -129,16 +155,17 @@ def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
     rooms = [view.rooms.get(node.stored_name, {}).get("vcpu", NO_ROOM) for node in nodes]
     capacity, claimed = sum(room.capacity for room in rooms), sum(room.claimed for room in rooms)
     known = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
-    ordered = sorted(nodes, key=lambda node: not view.is_odd(node)) if len(nodes) > MOST_SQUARES else nodes
+    usual = [node for node in nodes if not view.is_odd(node)]
+    fills = Counter(_fill(view.room(node)) for node in usual)
     return TierRoom(
         name,
         counted(len(nodes), "node", "nodes"),
         f"{claimed / 1000:,.0f} of {capacity / 1000:,.0f} vCPU claimed",
-        _largest([node for node in nodes if not view.is_odd(node)], view),
+        _largest(usual, view),
         _devices(nodes, view),
         f"{sum(known):,.2f} an hour" if known else "",
-        tuple(_square(node, view) for node in ordered[:MOST_SQUARES]),
-        max(0, len(nodes) - MOST_SQUARES),
+        tuple(_square(node, view) for node in nodes) if view.has_squares else (),
+        () if view.has_squares else tuple(fills[fill] for fill in range(STEPS + 1)),
     )
 
 
@@ -162,12 +189,16 @@ def _devices(nodes: Sequence[Line], view: View) -> str:
     return ", ".join(f"{free} of {number} {sort} free" for sort, (free, number) in sorted(found.items()))
 
 
+def _fill(room: Room) -> int:
+    return min(STEPS, -(-room.claimed * STEPS // room.capacity)) if room.capacity else 0
+
+
 def _square(node: Line, view: View) -> Square:
     room, look = view.room(node), node.look(view.now)
     unit = 1000 if view.shown == "vcpu" else 1024 if view.shown == "memory" else 1
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]
     title = f"{node.name}: {room.claimed / unit:g} of {room.capacity / unit:g} {name} claimed"
-    fill = min(STEPS, -(-room.claimed * STEPS // room.capacity)) if room.capacity else 0
+    fill = _fill(room)
     href = address("node", node.stored_name)
     if not view.is_odd(node):
         return Square(title, fill, "", "", href)

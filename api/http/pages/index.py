@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import json
 import threading
+from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import cached_property
+from dataclasses import dataclass
+from operator import attrgetter
+from sys import intern
 from typing import Any, NamedTuple
 
 from rmctl.api.http.summary import moment
@@ -26,6 +30,7 @@ MOST_CHANGES = 20_000
 UNDER_WAY = frozenset({"-", "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting"})
 """Reasons of resources that are not ready for a moment."""
 PATIENCE_SECONDS = 300.0
+IN_ORDER = attrgetter("name", "project", "uid")
 NO_LABELS: Mapping[str, str] = {}
 
 
@@ -53,6 +58,11 @@ class Line(NamedTuple):
     restarts: int
     created_at: float
     labels: Mapping[str, str]
+    pending: bool
+    elastic: bool
+    """Whether it is a pool that orders machines."""
+    held: str
+    """The reason why a pool does not replace its lost nodes, or empty."""
 
     @property
     def is_finished(self) -> bool:
@@ -71,40 +81,28 @@ class Line(NamedTuple):
         return ("unsure" if self.ready == "Unknown" else "bad") if self.is_problem(now) else "idle"
 
 
+@dataclass(frozen=True)
 class Lines:
-    """All lines as of one revision, by kind. `corrupt` are the resources whose rows do not match their checksum."""
+    """All lines as of one revision. `corrupt` are the resources whose rows do not match their checksum."""
 
-    def __init__(self, revision: int, by_uid: Mapping[str, Line], corrupt: Iterable[Ref]) -> None:
-        self.revision = revision
-        self.corrupt = tuple(corrupt)
-        self.by_uid = by_uid
-        self._all = tuple(by_uid.values())
+    revision: int
+    by_kind: Mapping[str, tuple[Line, ...]]
+    """Each in the order of `IN_ORDER`."""
+    odd: Mapping[str, Line]
+    """By uid, the lines that are not ready, down or pending."""
+    projects: tuple[str, ...]
+    """`default` and every project that has resources."""
+    corrupt: tuple[Ref, ...]
 
     def __len__(self) -> int:
-        return len(self._all)
-
-    @cached_property
-    def by_kind(self) -> Mapping[str, tuple[Line, ...]]:
-        found: dict[str, list[Line]] = {}
-        for line in self._all:
-            found.setdefault(line.kind, []).append(line)
-        return {kind: tuple(lines) for kind, lines in found.items()}
-
-    @cached_property
-    def _unready(self) -> tuple[Line, ...]:
-        return tuple(line for line in self._all if line.ready != "True")
+        return sum(map(len, self.by_kind.values()))
 
     def problems(self, now: float) -> tuple[Line, ...]:
-        return tuple(line for line in self._unready if line.is_problem(now))
-
-    @cached_property
-    def projects(self) -> tuple[str, ...]:
-        """`default` and every project that has resources."""
-        return tuple(sorted({line.project for line in self._all if line.project} | {"default"}))
+        return tuple(line for line in self.odd.values() if line.is_problem(now))
 
     def changing(self) -> int:
         """The number of resources that are not ready, and not finished."""
-        return sum(not line.is_finished for line in self._unready)
+        return sum(line.ready != "True" and not line.is_finished for line in self.odd.values())
 
     def of(self, kind: str) -> tuple[Line, ...]:
         return self.by_kind.get(kind, ())
@@ -115,7 +113,15 @@ class Index:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        self._clear()
+
+    def _clear(self) -> None:
         self._lines: dict[str, Line] = {}
+        self._ordered: dict[str, list[Line]] = {}
+        self._unchanged: dict[str, tuple[Line, ...]] = {}
+        """The kinds that readers have, and that need no new copy."""
+        self._odd: dict[str, Line] = {}
+        self._projects = Counter({"default": 1})
         self._corrupt: dict[str, Ref] = {}
         self._found: Lines | None = None
 
@@ -123,50 +129,67 @@ class Index:
         """At least as new as the snapshot of the transaction."""
         with self._lock:
             head = changes.head(tx)
-            found = self._found
-            if found is None or found.revision < head:
+            if self._found is None or self._found.revision < head:
                 self._follow(tx, head)
-                found = self._found = Lines(head, dict(self._lines), self._corrupt.values())
-            return found
+                kinds = {kind: self._unchanged.get(kind) or tuple(of) for kind, of in self._ordered.items() if of}
+                projects = tuple(sorted(name for name, number in self._projects.items() if name and number))
+                self._found = Lines(head, kinds, dict(self._odd), projects, tuple(self._corrupt.values()))
+                self._unchanged = dict(kinds)
+            return self._found
 
     def _follow(self, tx: Tx, head: int) -> None:
         known = None if self._found is None else self._found.revision
         if known is None or head - known > MOST_CHANGES or changes.oldest(tx) > known + 1:
-            self._lines.clear()
-            self._corrupt.clear()
+            self._clear()
             self._put(listing.everything(tx))
             return
         changed = listing.changed_since(tx, known)
-        before = {uid: self._lines.pop(uid, None) for uid in changed}
-        for uid in before:
-            self._corrupt.pop(uid, None)
+        for uid in changed:
+            self._drop(uid)
         self._put(listing.rows_of(tx, changed))
+
+    def _drop(self, uid: str) -> None:
+        self._corrupt.pop(uid, None)
+        self._odd.pop(uid, None)
+        line = self._lines.pop(uid, None)
+        if line is not None:
+            ordered = self._ordered[line.kind]
+            del ordered[bisect_left(ordered, IN_ORDER(line), key=IN_ORDER)]
+            self._unchanged.pop(line.kind, None)
+            self._projects[line.project] -= 1
 
     def _put(self, rows: Iterable[Any]) -> None:
         for row in rows:
+            self._drop(row.uid)
             try:
-                self._lines[row.uid] = line_of(verified(row))
+                line = self._lines[row.uid] = line_of(verified(row))
             except Corrupt as error:
                 self._corrupt[row.uid] = error.ref
+                continue
+            insort(self._ordered.setdefault(line.kind, []), line, key=IN_ORDER)
+            self._unchanged.pop(line.kind, None)
+            self._projects[line.project] += 1
+            if line.ready != "True" or line.down or line.pending:
+                self._odd[line.uid] = line
 
 
 def line_of(row: Any) -> Line:
-    """The line of a row whose checksum is right."""
+    """The line of a row whose checksum is right. Lines share their common words, which makes scans faster."""
     status, spec = json.loads(row.status), json.loads(row.spec)
     conditions = {one["type"]: one for one in status.get("conditions") or ()}
-    ready = conditions.get("Ready")
+    ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
     if row.deletion_timestamp is not None:
         state = ("False", "Deleting", "is being deleted", row.deletion_timestamp)
     elif ready is None or (status.get("observedGeneration") or 0) < row.generation:
         state = ("Unknown", "-", "has not been reconciled since its last change", 0.0 if ready else row.created_at)
     else:
         since = moment(ready.get("lastTransitionTime")) or row.created_at
-        state = (ready["status"], ready["reason"], on_one_line(ready.get("message") or ""), since)
+        state = (intern(ready["status"]), intern(ready["reason"]), on_one_line(ready.get("message") or ""), since)
     key = json.loads(row.annotations).get(KEY_ANNOTATION) if KEY_ANNOTATION in row.annotations else None
     return Line(
         row.uid,
-        row.kind,
-        row.project,
+        intern(row.kind),
+        intern(row.project),
         row.name,
         shown(row.kind, key or row.name).partition("/")[2],
         row.owner or None,
@@ -179,11 +202,14 @@ def line_of(row: Any) -> Line:
         restarts=_restarts(status.get("restarts")),
         created_at=row.created_at,
         labels=NO_LABELS if row.labels == "{}" else json.loads(row.labels),
+        pending=status.get("phase") == "pending",
+        elastic=row.kind == "pool" and any(tier.get("scaleOut") == "elastic" for tier in spec.get("tiers") or ()),
+        held=_text(held.get("message")) if held.get("status") == "True" else "",
     )
 
 
 def _text(value: object) -> str:
-    return value if isinstance(value, str) else ""
+    return intern(value) if isinstance(value, str) else ""
 
 
 def _restarts(value: object) -> int:

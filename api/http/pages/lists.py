@@ -13,7 +13,7 @@ from rmctl.api.http import queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
 from rmctl.api.http.pages.entries import Named, Row, read_rows
-from rmctl.api.http.pages.index import Line, Lines
+from rmctl.api.http.pages.index import IN_ORDER, Line, Lines
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
@@ -27,14 +27,13 @@ MOST_ROWS = 200
 ATTENTION = "attention"
 """The filter for everything that is not as asked."""
 LOOKS = ("bad", "unsure", "idle", "good")
-Place = Callable[[Line, float], tuple[Any, ...]]
-SORTS: Mapping[str, Place] = {
-    "state": lambda line, now: (LOOKS.index(line.look(now)),),
-    "name": lambda _line, _now: (),
-    "since": lambda line, _now: (-line.since,),
-    "where": lambda line, _now: (line.node or line.pool or "\uffff",),
-    "restarts": lambda line, _now: (-line.restarts,),
-    "age": lambda line, _now: (-line.created_at,),
+SORTS: Mapping[str, Callable[[Line, float], Any]] = {
+    "state": lambda line, now: LOOKS.index(line.look(now)),
+    "name": lambda _line, _now: 0,
+    "since": lambda line, _now: -line.since,
+    "where": lambda line, _now: line.node or line.pool or "\uffff",
+    "restarts": lambda line, _now: -line.restarts,
+    "age": lambda line, _now: -line.created_at,
 }
 """Each in its usual direction; rows that are equal are sorted by name and project."""
 
@@ -116,21 +115,22 @@ def wanted(query: Mapping[str, str]) -> Wanted:
 
 def listed(tx: Tx, lines: Lines, kind: Kind, asked: Wanted, named: Sequence[Named] = ()) -> Listed:
     """Raises a 400 problem for a search or a place that cannot be read."""
-    now, test = tx.now, search.parse(asked.query)
-    everything = lines.of(kind.name)
-    inside = [line for line in everything if asked.project in ("", line.project) or not kind.namespaced]
-    found = [line for line in inside if test(line, now)]
-    chosen = [line for line in found if _has_state(line, asked.state, now)]
-    place, reverse = _order(asked.sort, now)
-    chosen.sort(key=place, reverse=reverse)
-    start = _start(chosen, place, asked.after, reverse=reverse)
+    now, everything = tx.now, lines.of(kind.name)
+    found: Sequence[Line] = everything
+    if asked.project and kind.namespaced:
+        found = [line for line in found if line.project == asked.project]
+    for test in search.parse(asked.query):
+        found = [line for line in found if test(line, now)]
+    chosen = [line for line in found if not asked.state or _has_state(line, asked.state, now)]
+    place = _sort(chosen, asked.sort, now)
+    start = _start(chosen, place, asked.after, reverse=asked.sort.startswith("-"))
     page = chosen[start : start + asked.rows]
     more = start + len(page) < len(chosen)
     tiers = read_tiers(tx) if kind.name == "node" else NO_TIERS
     return Listed(
         kind.name,
         kind.plural,
-        _sentence(kind, everything, now),
+        _sentence(kind, len(everything), sum(line.kind == kind.name for line in lines.problems(now))),
         asked.query,
         asked.state,
         asked.project,
@@ -148,12 +148,16 @@ def listed(tx: Tx, lines: Lines, kind: Kind, asked: Wanted, named: Sequence[Name
 
 
 def _has_state(line: Line, state: str, now: float) -> bool:
-    return not state or (line.is_problem(now) if state == ATTENTION else line.reason == state)
+    return line.is_problem(now) if state == ATTENTION else line.reason == state
 
 
-def _order(sort: str, now: float) -> tuple[Callable[[Line], tuple[Any, ...]], bool]:
+def _sort(chosen: list[Line], sort: str, now: float) -> Callable[[Line], tuple[Any, ...]]:
+    """Sort lines that are in the order of the index, and return the function for the place of a line."""
     by = SORTS[sort.removeprefix("-")]
-    return lambda line: (*by(line, now), line.name, line.project, line.uid), sort.startswith("-")
+    chosen.sort(key=lambda line: by(line, now))
+    if sort.startswith("-"):
+        chosen.reverse()
+    return lambda line: (by(line, now), *IN_ORDER(line))
 
 
 def _start(chosen: Sequence[Line], place: Callable[[Line], tuple[Any, ...]], after: str, *, reverse: bool) -> int:
@@ -185,9 +189,7 @@ def _wrong_place() -> Exception:
     return bad_request("after: this is not a place in the list")
 
 
-def _sentence(kind: Kind, everything: Sequence[Line], now: float) -> str:
-    total = len(everything)
-    problems = sum(line.is_problem(now) for line in everything)
+def _sentence(kind: Kind, total: int, problems: int) -> str:
     if not total:
         return f"There are no {kind.plural} yet."
     if problems:
@@ -202,7 +204,7 @@ def _chips(
     numbers = dict.fromkeys(sorted({line.reason for line in everything}), 0)
     for line in found:
         numbers[line.reason] += 1
-    problems = sum(line.is_problem(now) for line in found)
+    problems = sum(line.is_problem(now) for line in found if line.ready != "True")
     states = (("", "All", len(found)), (ATTENTION, "Need attention", problems))
     chips = [*states, *((reason, reason, number) for reason, number in numbers.items() if reason != "-")]
     return tuple(

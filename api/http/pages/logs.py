@@ -56,6 +56,7 @@ class Log(NamedTuple):
     truncated: bool
     follow: str
     download: str
+    project: str
 
 
 def find(tx: Tx, ref: Ref) -> Known:
@@ -91,6 +92,7 @@ async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
         "rmctl-log-truncated" in answer.headers,
         "" if searched or attempt else f"{page}/log/text{_query({**project, 'follow': '1'})}",
         f"{page}/log/text{_query({**project, **chosen})}",
+        ref.project,
     )
 
 

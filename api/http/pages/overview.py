@@ -9,6 +9,7 @@ from rmctl.api.http.pages.causes import MOST_CAUSES, Cause, causes, headline
 from rmctl.api.http.pages.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
 from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.render import HOME
+from rmctl.api.http.pages.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.server_pause import RESUME, pause_notice
 from rmctl.api.http.summary import counted, fixed_tiers
 from rmctl.resources.kind import Kind
@@ -46,6 +47,7 @@ class PoolRoom(NamedTuple):
     percent: int
     claimed: str
     free: str
+    trend: Trend | None
 
 
 class KindCount(NamedTuple):
@@ -99,7 +101,7 @@ def overview(tx: Tx, lines: Lines) -> Overview:
         found[:MOST_CAUSES],
         max(0, len(found) - MOST_CAUSES),
         _figures(lines, pools, fleet_rooms.prices(tx)),
-        _pool_rooms(lines, pools),
+        _pool_rooms(lines, pools, read_trends(tx, DAY_BY_HOURS)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),
         _what_happened(tx),
         lines.revision,
@@ -141,15 +143,15 @@ def _figures(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> 
     moving = sum(not line.is_finished for line in lines.of("migration"))
     drains = sum(not line.is_finished for line in lines.of("drain"))
     found = [
-        Figure("Jobs running", f"{running:,}", f"of {wanted:,} wanted", f"{HOME}/jobs"),
+        Figure("Jobs running", f"{running:,}", f"of {wanted:,} wanted", f"{HOME}/jobs?state=Running"),
         Figure("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
         Figure("vCPU claimed", _percent(claimed, capacity), f"{_vcpu(claimed)} of {_vcpu(capacity)}", f"{HOME}/fleet"),
-        Figure("Moving now", f"{moving:,}", counted(drains, "node drained", "nodes drained"), f"{HOME}/moves"),
+        Figure("Moving now", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
     ]
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
         machines = counted(len(prices), "machine", "machines")
-        found.append(Figure("Cloud machines", f"{spent:,.2f}", f"an hour, {machines}", f"{HOME}/fleet"))
+        found.append(Figure("Cost", f"{spent:,.2f}", f"an hour, {machines}", f"{HOME}/cost"))
     return tuple(found)
 
 
@@ -161,7 +163,7 @@ def _vcpu(milli: int) -> str:
     return f"{milli // 1000:,}"
 
 
-def _pool_rooms(lines: Lines, pools: Rooms) -> tuple[PoolRoom, ...]:
+def _pool_rooms(lines: Lines, pools: Rooms, trends: Mapping[str, Trend]) -> tuple[PoolRoom, ...]:
     nodes: dict[str, int] = {}
     for node in lines.of("node"):
         nodes[node.pool] = nodes.get(node.pool, 0) + 1
@@ -169,7 +171,9 @@ def _pool_rooms(lines: Lines, pools: Rooms) -> tuple[PoolRoom, ...]:
     for pool in sorted(line.stored_name for line in lines.of("pool")):
         room = pools.get(pool, {}).get("vcpu", fleet_rooms.Room())
         percent = room.claimed * 100 // room.capacity if room.capacity else 0
-        found.append(PoolRoom(pool, nodes.get(pool, 0), percent, _vcpu(room.claimed), _vcpu(room.free)))
+        found.append(
+            PoolRoom(pool, nodes.get(pool, 0), percent, _vcpu(room.claimed), _vcpu(room.free), trends.get(pool))
+        )
     return tuple(found)
 
 

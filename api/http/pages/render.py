@@ -41,6 +41,7 @@ PLACES = (
     ("fleet", "Fleet"),
     ("moves", "Moves"),
     ("runs", "Runs"),
+    ("cost", "Cost"),
     ("kinds", "Kinds"),
 )
 """The navigation: the last part of each address, and its title."""
@@ -54,6 +55,8 @@ def render(name: str, **values: Any) -> str:
         "place": None,
         "is_live": True,
         "pause": "",
+        "has_cost": False,
+        "held_pools": (),
         "caller": None,
         "offered": (),
         "done": "",
@@ -87,7 +90,8 @@ def plain_response(text: str, status: int = 200, headers: Mapping[str, str] = HE
 
 
 def not_modified(tag: str) -> Response:
-    return Response(status_code=304, headers={**HEADERS, "ETag": tag})
+    """Without the security headers: there is no document that they could apply to."""
+    return Response(status_code=304, headers={"Cache-Control": "no-store", "ETag": tag})
 
 
 def static(name: str) -> Response | None:
@@ -111,7 +115,14 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    found.filters |= {"pretty": pretty, "age": _age, "instant": _instant, "log_address": log_address, "marked": marked}
+    found.filters |= {
+        "pretty": pretty,
+        "age": _age,
+        "instant": _instant,
+        "log_address": log_address,
+        "marked": marked,
+        "money": "{:,.2f}".format,
+    }
     return found
 
 

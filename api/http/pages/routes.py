@@ -16,9 +16,12 @@ from rmctl.api.http.pages import lists, logs, render
 from rmctl.api.http.pages.acting import Acting, read_target
 from rmctl.api.http.pages.actions import ACTIONS, Action, Target, offered
 from rmctl.api.http.pages.columns import find_columns
+from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
+from rmctl.api.http.pages.entries import Named
 from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import reader_of
+from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.freshness import Known, stamp
 from rmctl.api.http.pages.index import Index, Lines
 from rmctl.api.http.pages.moves import moves
@@ -28,7 +31,6 @@ from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_r
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
@@ -59,7 +61,7 @@ class Pages:
         self._threads = threads
         self._index = Index()
         self._known = Known()
-        self._acting = Acting(services, threads)
+        self._acting = Acting(services, threads, self._index)
 
     def routes(self) -> list[Route]:
         return [
@@ -71,6 +73,7 @@ class Pages:
             Route(f"{HOME}/runs/{{run}}", self.run, methods=["GET"]),
             Route(f"{HOME}/runs/{{run}}/{{action}}", self.act_on_run, methods=["GET", "POST"]),
             Route(f"{HOME}/server/{{action}}", self.act_on_server, methods=["GET", "POST"]),
+            Route(f"{HOME}/cost", self.cost, methods=["GET"]),
             Route(f"{HOME}/kinds", self.kinds, methods=["GET"]),
             Route(f"{HOME}/static/{{name}}", self.static, methods=["GET"]),
             Route(f"{HOME}/{{plural}}", self.list, methods=["GET"]),
@@ -105,11 +108,18 @@ class Pages:
             asked = lists.wanted(request.query_params)
         except Problem as problem:
             return self._refused(request, problem)
-        shape, project = self._services.shape, asked.project or DEFAULT_PROJECT
-        named = await asyncio.to_thread(find_columns, shape, kind, project) if kind.name not in BUILT_IN else ()
+        named = await self._find_columns(kind, asked.project)
         return await self._show(
             request, "list", place_of(kind), lambda tx, lines: lists.listed(tx, lines, kind, asked, named)
         )
+
+    async def _find_columns(self, kind: Kind, project: str) -> tuple[Named, ...]:
+        if kind.name in BUILT_IN:
+            return ()
+        return await asyncio.to_thread(find_columns, self._services.shape, kind, project or DEFAULT_PROJECT)
+
+    async def cost(self, request: Request) -> Response:
+        return await self._show(request, "cost", "cost", cost)
 
     async def moves(self, request: Request) -> Response:
         return await self._show(request, "moves", "moves", moves)
@@ -119,12 +129,13 @@ class Pages:
         if kind is None:
             return self._refused(request, _unknown(request.path_params["kind"]))
         ref = ref_of(request, kind)
+        named = await self._find_columns(kind, ref.project)
 
-        def read(tx: Tx, _lines: Lines) -> Detail:
+        def read(tx: Tx, lines: Lines) -> Detail:
             resource = stored.get(tx, ref)
             if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
-                return detail(tx, resource, None)
-            return detail(tx, resource, self._services.explain(tx, resource))
+                return detail(tx, lines, resource, None, named)
+            return detail(tx, lines, resource, self._services.explain(tx, resource))
 
         return await self._show(request, "detail", place_of(kind), read)
 
@@ -148,8 +159,8 @@ class Pages:
             return self._refused(request, messages.problem_of(error))
 
     async def fleet(self, request: Request) -> Response:
-        shown = request.query_params.get("show") or "vcpu"
-        return await self._show(request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown))
+        shown, pool = request.query_params.get("show") or "vcpu", request.query_params.get("pool", "")
+        return await self._show(request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown, pool))
 
     async def runs(self, request: Request) -> Response:
         return await self._show(request, "runs", "runs", lambda tx, _lines: runs(tx))
@@ -208,10 +219,11 @@ class Pages:
             now = stamp(tx)
             if still and not as_json and self._known.is_fresh(page, tag, now):
                 return None
-            found = read(tx, self._index.read(tx))
+            lines = self._index.read(tx)
+            found = read(tx, lines)
             if as_json:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **plain(found)}
-            frame = {"place": place, "pause": pause_notice(tx), "now": tx.now, "caller": caller, "done": done}
+            frame = {**read_frame(tx, lines), "place": place, "caller": caller, "done": done}
             match found:
                 case Detail():
                     frame["offered"] = offered(caller, Target(found.document, (), tx.now))

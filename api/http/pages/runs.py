@@ -104,7 +104,7 @@ def run_detail(tx: Tx, run_id: str) -> RunDetail:
     line = _run(tx, run)
     start, end = run.created_at, run.completed_at or tx.now
     return RunDetail(
-        f"{run.workflow} of {line.owner} {'is' if run.state in ACTIVE else 'has'} {run.state}.",
+        f"{run.workflow} of {line.owner} {'has' if run.state in ('failed', 'succeeded') else 'is'} {run.state}.",
         line,
         tuple(_step(step, start, end, tx.now) for step in steps[:MOST_STEPS]),
         max(0, len(steps) - MOST_STEPS),

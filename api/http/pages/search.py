@@ -30,12 +30,11 @@ EXACT = ("node", "pool", "project", "state")
 FIELDS = "name: node: pool: project: state: why: label: is:problem restarts> minutes>"
 
 
-def parse(text: str) -> Test:
-    """A test for lines that match all terms. Raises a 400 problem that names the fields."""
+def parse(text: str) -> list[Test]:
+    """A test for each term; a line must pass all. Raises a 400 problem that names the fields."""
     if len(text) > MAX_SEARCH:
         raise bad_request(f"search: at most {MAX_SEARCH} characters")
-    terms = [_negated(_term(*found[1:])) if found[0] else _term(*found[1:]) for found in _terms(text)]
-    return lambda line, now: all(term(line, now) for term in terms)
+    return [_negated(_term(*found[1:])) if found[0] else _term(*found[1:]) for found in _terms(text)]
 
 
 def _terms(text: str) -> Iterable[tuple[str, str, str, str]]:

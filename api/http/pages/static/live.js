@@ -1,122 +1,132 @@
 "use strict";
-// Keeps a page as fresh as the server, without taking the reader's place: focus, selection, scroll, half-typed text and
-// what is open stay as they are. Every page works without it.
-const live = document.getElementById("live");
-const EVERY = 2000, RARELY = 10000, AWAY = 60000, MOST_LINES = 5000;
-let tag = "", seen = Date.now();
+// Keeps a page fresh without taking the reader's place: focus, selection, scroll and typed text stay.
+const one = selector => document.querySelector(selector);
+const live = one("#live"), hint = one("#hint"), box = one("[data-follow]");
+const EVERY = 2000, SLOW = 3000, RARELY = 10000, AWAY = 60000, MOST_LINES = 5000;
+// `pending` is a newer page that is not shown in full yet.
+let tag = "", seen = Date.now(), heard = seen, lost = false, pending = null, held = false;
+const pause = () => new Promise(done => setTimeout(done, EVERY));
+const isAway = () => Date.now() - seen > AWAY;
+const keyOf = node => node.nodeName + (node.id || node.classList?.[0] || "");
+const ids = list => [...list.children].map(row => row.id).join("");
+
+function write(node, text) {
+  if (node.textContent !== text) node.textContent = text;
+}
 
 function age(seconds) {
   const [size, unit] = [[86400, "d"], [3600, "h"], [60, "m"]].find(([size]) => seconds >= size) || [1, "s"];
   return Math.max(0, Math.floor(seconds / size)) + unit;
 }
 
-function count() {
-  for (const one of document.querySelectorAll("time[data-age]")) {
-    const text = age((Date.now() - Date.parse(one.dateTime)) / 1000);
-    if (one.textContent !== text) one.textContent = text;
+// Makes `old` like `fresh`, and touches only the differences.
+function update(old, fresh) {
+  if (old.nodeType !== 1) return write(old, fresh.data);
+  if (old === box || old.matches("input, select:focus, #news") || old.isEqualNode(fresh)) return;
+  for (const {name} of [...old.attributes]) if (name !== "open" && !fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const {name, value} of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  const unused = new Map();
+  for (const node of old.childNodes) (unused.get(keyOf(node)) || unused.set(keyOf(node), []).get(keyOf(node))).push(node);
+  const wanted = [...fresh.childNodes].map(next => {
+    const node = unused.get(keyOf(next))?.shift();
+    if (node) update(node, next);
+    return node || document.importNode(next, true);
+  });
+  // Rows keep their order while somebody is at them.
+  if (old.matches(":is(tbody, .causes):is(:hover, :focus-within)") && !isAway() && ids(old) !== ids(fresh)) {
+    held = true;
+    return;
+  }
+  for (const node of [...unused.values()].flat()) node.remove();
+  let at = old.firstChild;
+  for (const node of wanted) {
+    // A node that is moved loses its focus and scroll.
+    if (node === at || node === box || node.contains(document.activeElement)) at = node.nextSibling;
+    else old.insertBefore(node, at);
   }
 }
 
-const same = (a, b) => a.nodeType === b.nodeType && a.nodeName === b.nodeName && (a.id || "") === (b.id || "");
+function show() {
+  if (!getSelection().toString() || isAway()) {
+    if (pending) {
+      held = false;
+      for (const part of [".places", "#notices", "main", ".foot"]) update(one(part), pending.querySelector(part));
+      document.title = pending.title;
+      if (!held) pending = null;
+    }
+    for (const time of document.querySelectorAll("[data-age]")) write(time, age((Date.now() - Date.parse(time.dateTime)) / 1000));
+  }
+  const at = new Date(heard).toISOString().slice(11, 19);
+  write(live, lost ? "not connected" : "live, " + at);
+  write(hint, lost ? `Not connected since ${at}. This page is from then.` : pending ? "There are changes. Show them" : "");
+  document.body.className = lost ? "stale" : "";
+}
 
-// Makes `old` like `fresh`, and touches only what differs.
-function update(old, fresh) {
-  if (old.nodeType !== 1) {
-    if (old.data !== fresh.data) old.data = fresh.data;
-    return;
-  }
-  if (old.dataset.keep !== undefined || old.isEqualNode(fresh)) return;
-  const typed = old.matches("input, select, details");
-  for (const {name} of [...old.attributes]) if (!typed && !fresh.hasAttribute(name)) old.removeAttribute(name);
-  for (const {name, value} of fresh.attributes) {
-    if (old.getAttribute(name) !== value && !(typed && /^(value|checked|open)$/.test(name))) old.setAttribute(name, value);
-  }
-  if (old.nodeName === "SELECT") return;
-  // Rows stay where they are while somebody is at them.
-  const held = old.nodeName === "TBODY" && (old.matches(":hover") || old.contains(document.activeElement));
-  const ids = held && new Map([...fresh.children].map(row => [row.id, row]));
-  if (held && [...old.children].every(row => row.id) && [...old.children].map(row => row.id).join() !== [...ids.keys()].join()) {
-    for (const row of old.children) if (ids.has(row.id)) update(row, ids.get(row.id));
-    return;
-  }
-  let at = old.firstChild;
-  for (const next of [...fresh.childNodes]) {
-    let match = at;
-    while (match && !same(match, next)) match = match.nextSibling;
-    if (!match) {
-      old.insertBefore(document.importNode(next, true), at);
-      continue;
-    }
-    while (at !== match) {
-      const gone = at;
-      at = at.nextSibling;
-      gone.remove();
-    }
-    update(match, next);
-    at = match.nextSibling;
-  }
-  while (at) {
-    const gone = at;
-    at = at.nextSibling;
-    gone.remove();
-  }
+function lose() {
+  lost = true;
+  show();
 }
 
 async function refresh() {
-  if (document.hidden || getSelection().toString()) return;
-  const answer = await fetch(location.href, {headers: {Accept: "text/html", "If-None-Match": tag}, redirect: "error", cache: "no-store"});
-  if (answer.status >= 500) throw new Error(answer.statusText);
+  const headers = {Accept: "text/html", "If-None-Match": tag};
+  const answer = await fetch(location.href, {headers, redirect: "error", cache: "no-store", signal: AbortSignal.timeout(AWAY)});
+  if (answer.status >= 500) return lose();
   if (answer.status !== 304) {
+    pending = new DOMParser().parseFromString(await answer.text(), "text/html");
     tag = answer.headers.get("ETag") || "";
-    const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-    for (const part of ["#notices", "main", ".foot"]) update(document.querySelector(part), page.querySelector(part));
-    if (document.title !== page.title) document.title = page.title;
   }
+  heard = Date.now();
+  lost = false;
+  show();
 }
 
 async function run() {
-  try {
-    await refresh();
-    live.textContent = "live, " + new Date().toISOString().slice(11, 19);
-    live.className = document.body.className = "";
-  } catch {
-    if (!live.className) live.textContent = "not connected since " + new Date().toISOString().slice(11, 19);
-    live.className = "lost";
-    document.body.className = "stale";
+  for (;;) {
+    await pause();
+    if (document.hidden || (!lost && (box || isAway()) && Date.now() - heard < RARELY)) continue;
+    const slow = setTimeout(lose, SLOW);
+    await refresh().catch(lose);
+    clearTimeout(slow);
   }
-  count();
-  setTimeout(run, box || Date.now() - seen > AWAY ? RARELY : EVERY);
 }
 
-// A log grows at its end. Its box is laid out from there, so that whoever has scrolled up keeps the place.
-async function follow(box) {
-  const lines = box.querySelector("pre"), decoder = new TextDecoder(), news = document.getElementById("news");
-  let waiting = 0, begun = false;
-  box.addEventListener("scroll", () => { if (box.scrollTop > -4) news.hidden = !(waiting = 0); });
-  news.addEventListener("click", () => { box.scrollTop = 0; });
-  const reader = (await fetch(box.dataset.follow, {cache: "no-store"})).body.getReader();
-  for (let part = await reader.read(); !part.done; part = await reader.read()) {
-    const text = decoder.decode(part.value, {stream: true});
-    if (!begun) lines.textContent = "";
-    begun = true;
-    lines.append(text);
-    lines.normalize();
-    const all = lines.textContent.split("\n");
-    if (all.length > 2 * MOST_LINES) lines.textContent = all.slice(-MOST_LINES).join("\n");
-    if (box.scrollTop < -4) {
-      waiting += text.split("\n").length - 1;
-      news.textContent = waiting + (waiting === 1 ? " new line" : " new lines");
-      news.hidden = !waiting;
+// The box of a log is laid out from its end, where scrollTop is 0.
+const isAtEnd = () => box.scrollTop > -4;
+let unread = 0;
+
+function count(lines) {
+  unread = isAtEnd() ? 0 : unread + lines;
+  write(one("#news"), unread ? unread + (unread === 1 ? " new line" : " new lines") : "");
+}
+
+async function readLog() {
+  const answer = await fetch(box.dataset.follow, {cache: "no-store"}), log = box.firstChild;
+  if (!answer.ok) return;
+  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let part, lines = 0, first = true; !(part = await reader.read()).done; first = false) {
+    const top = box.scrollTop + box.scrollHeight, follows = isAtEnd(), added = part.value.split("\n").length - 1;
+    // Each stream begins with the last lines.
+    if (first) write(log, part.value);
+    else log.append(part.value);
+    if (!follows) box.scrollTop = top - box.scrollHeight;
+    if ((lines += added) > (follows ? 2 : 10) * MOST_LINES) {
+      write(log, log.textContent.split("\n").slice(-MOST_LINES).join("\n"));
+      lines = MOST_LINES;
     }
+    count(first ? 0 : added);
   }
+}
+
+async function follow() {
+  box.onscroll = () => count(0);
+  one("#news").onclick = () => { box.scrollTop = 0; };
+  for (; box.isConnected; await pause()) await readLog().catch(lose);
 }
 
 for (const event of ["pointermove", "keydown", "scroll"]) addEventListener(event, () => { seen = Date.now(); }, {passive: true});
 addEventListener("keydown", event => {
-  if (event.key !== "/" || event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, select, textarea")) return;
-  const field = document.querySelector("[type=search]");
-  if (field) event.preventDefault(), field.focus();
+  if (event.key !== "/" || event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, select")) return;
+  if (one("#q")) event.preventDefault(), one("#q").focus();
 });
-const box = document.querySelector("[data-follow]");
-if (box) follow(box).catch(() => {});
-if (live) setTimeout(run, EVERY);
+if (box) follow();
+if (live) run();

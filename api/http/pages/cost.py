@@ -1,0 +1,135 @@
+"""The contents of the cost page: the price of ordered machines now and so far, by pool, tier and project."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from rmctl.api.http.pages.entries import read_documents
+from rmctl.api.http.pages.index import Lines
+from rmctl.api.http.summary import counted, moment
+from rmctl.store import resources
+from rmctl.store.capacity import usage
+from rmctl.store.capacity.usage import DAY_SECONDS, IDLE, Account, Share
+from rmctl.store.db.transaction import Tx
+
+DAYS = 30
+MOST_IDLE = 20
+
+
+class Sum(NamedTuple):
+    """`per_hour` is the present price; `today` and `month` are the cost so far."""
+
+    name: str
+    machines: int
+    per_hour: float
+    today: float
+    month: float
+
+
+class Limit(NamedTuple):
+    pool: str
+    per_hour: float
+    limit: float
+    percent: int
+
+
+class Day(NamedTuple):
+    date: str
+    cost: float
+
+
+class Idle(NamedTuple):
+    """A machine without jobs. `since` is 0 if it is not known."""
+
+    node: str
+    instance_type: str
+    per_hour: float | None
+    since: float
+    message: str
+
+
+class Cost(NamedTuple):
+    """`unpriced` machines count as free of charge. The project without a name has the machines without jobs."""
+
+    sentence: str
+    total: Sum
+    unpriced: int
+    limits: tuple[Limit, ...]
+    days: tuple[Day, ...]
+    tiers: tuple[Sum, ...]
+    projects: tuple[Sum, ...]
+    idle: tuple[Idle, ...]
+    more_idle: int
+
+
+class Charges(NamedTuple):
+    shares: Sequence[Share]
+    today: Mapping[Account, float]
+    month: Mapping[Account, float]
+
+    def sum_of(self, name: str, name_of: Callable[[Account], str]) -> Sum:
+        shares = [share for share in self.shares if name_of(share.account) == name]
+        today, month = (
+            sum(cost for account, cost in costs.items() if name_of(account) == name)
+            for costs in (self.today, self.month)
+        )
+        return Sum(name, len({one.node for one in shares}), sum(one.per_hour or 0.0 for one in shares), today, month)
+
+    def sums(self, name_of: Callable[[Account], str]) -> tuple[Sum, ...]:
+        names = {*map(name_of, self.month), *(name_of(share.account) for share in self.shares)}
+        return tuple(self.sum_of(name, name_of) for name in sorted(names, key=lambda name: (name == IDLE, name)))
+
+
+def cost(tx: Tx, lines: Lines) -> Cost:
+    today, shares = usage.day_of(tx.now), usage.list_shares(tx)
+    month = today - (datetime.fromtimestamp(today, UTC).day - 1) * DAY_SECONDS
+    charges = Charges(shares, usage.costs_by_account(tx, today), usage.costs_by_account(tx, month))
+    total = charges.sum_of("all", lambda _account: "all")
+    unpriced = len({share.node for share in shares if share.per_hour is None})
+    idle = sorted((one for one in shares if one.account.project == IDLE), key=lambda one: -(one.per_hour or 0.0))
+    return Cost(
+        _sentence(total, unpriced),
+        total,
+        unpriced,
+        _limits(tx, charges),
+        _days(tx, today),
+        charges.sums(lambda account: f"{account.pool}/{account.tier}"),
+        charges.sums(lambda account: account.project),
+        _idle(tx, lines, idle[:MOST_IDLE]),
+        max(0, len(idle) - MOST_IDLE),
+    )
+
+
+def _sentence(total: Sum, unpriced: int) -> str:
+    if not total.machines:
+        return "No cloud machine runs."
+    machines = counted(total.machines, "cloud machine costs", "cloud machines cost")
+    return f"{machines} {'at least ' if unpriced else ''}{total.per_hour:,.2f} an hour."
+
+
+def _limits(tx: Tx, charges: Charges) -> tuple[Limit, ...]:
+    found = []
+    for pool in resources.list_all(tx, "pool"):
+        limit = pool.spec.limits.spend_per_hour
+        if limit is not None:
+            price = charges.sum_of(pool.name, lambda account: account.pool).per_hour
+            found.append(Limit(pool.name, price, limit, round(price / limit * 100) if limit else 100))
+    return tuple(found)
+
+
+def _days(tx: Tx, today: int) -> tuple[Day, ...]:
+    days = range(today - (DAYS - 1) * DAY_SECONDS, today + 1, DAY_SECONDS)
+    costs = usage.costs_by_day(tx, days[0])
+    return tuple(Day(datetime.fromtimestamp(day, UTC).date().isoformat(), costs.get(day, 0.0)) for day in days)
+
+
+def _idle(tx: Tx, lines: Lines, shares: Sequence[Share]) -> tuple[Idle, ...]:
+    nodes, prices = {line.stored_name: line for line in lines.of("node")}, {one.node: one.per_hour for one in shares}
+    found = []
+    for line, document in read_documents(tx, (nodes[name] for name in prices if name in nodes)):
+        name, status = line.stored_name, document.get("status") or {}
+        since = moment(status.get("idleSince")) or 0.0
+        found.append(Idle(name, status.get("instanceType") or "", prices[name], since, line.message))
+    return tuple(found)

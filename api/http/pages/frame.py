@@ -1,0 +1,20 @@
+"""The parts around every page that depend on the store: the navigation, and the notices below it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rmctl.api.http.pages.index import Lines
+from rmctl.api.http.server_pause import pause_notice
+from rmctl.store.db.transaction import Tx
+
+
+def read_frame(tx: Tx, lines: Lines) -> dict[str, Any]:
+    """Values for the template `layout`."""
+    pools = lines.of("pool")
+    return {
+        "now": tx.now,
+        "pause": pause_notice(tx),
+        "has_cost": any(pool.elastic for pool in pools),
+        "held_pools": sorted((pool.name, pool.held) for pool in pools if pool.held),
+    }

@@ -1,0 +1,52 @@
+"""The devices of the whole fleet, counted by model and state."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import NamedTuple
+
+from sqlalchemy import and_, case, exists, func, select
+
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import device_bookings, devices
+from rmctl.store.db.transaction import Tx
+
+_booked = exists().where(device_bookings.c.node == devices.c.node, device_bookings.c.device == devices.c.id)
+_alike = (devices.c.node, devices.c["class"], devices.c.attributes)
+_counts = prepared(
+    select(
+        *_alike,
+        func.count().label("number"),
+        func.count(case((and_(devices.c.healthy == 1, ~_booked), 1))).label("free"),
+        func.count(case((devices.c.healthy == 0, 1))).label("unhealthy"),
+    )
+    .where(devices.c.bookable == 1)
+    .group_by(*_alike)
+)
+
+
+class Alike(NamedTuple):
+    """Bookable devices of a node with equal attributes. `free` ones are healthy, and no part of them is booked."""
+
+    node: str
+    sort: str
+    model: str
+    number: int
+    free: int
+    unhealthy: int
+
+
+def list_all(tx: Tx) -> tuple[Alike, ...]:
+    return tuple(Alike(node, sort, _read_model(text), *numbers) for node, sort, text, *numbers in tx.execute(_counts))
+
+
+def model_of(attributes: Mapping[str, str]) -> str:
+    """Empty if the device names none."""
+    return attributes.get("gpuModel") or attributes.get("model") or ""
+
+
+@lru_cache(maxsize=1024)
+def _read_model(attributes: str) -> str:
+    return model_of(json.loads(attributes))
