@@ -6,7 +6,6 @@ import subprocess
 import tempfile
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,7 +13,7 @@ import pytest
 
 from tests.e2e.test_kubectl import a_bundle
 from tests.support.browser import browser
-from tests.support.fleet import COMMAND, Fleet, a_fleet
+from tests.support.fleet import Fleet, a_fleet
 
 SIZE = (1000, 800)
 BROWSER = (
@@ -45,18 +44,6 @@ def fleet() -> Iterator[Fleet]:
         bundle = found.rmctl("apply", "-f", "-", "--wait", "--timeout", "60s", stdin=json.dumps(document))
         assert bundle.code == 0, bundle.err
         yield found
-
-
-@contextmanager
-def opened(fleet: Fleet, *words: str) -> Iterator[str]:
-    """The address that `rmctl open` prints, while its proxy runs."""
-    line = [*COMMAND, "open", "--print", *words]
-    with subprocess.Popen(line, env=fleet.environment, stdout=subprocess.PIPE, text=True) as proxy:
-        assert proxy.stdout is not None
-        try:
-            yield proxy.stdout.readline().strip()
-        finally:
-            proxy.terminate()
 
 
 def browse(address: str, *flags: str) -> Seen:
@@ -102,14 +89,14 @@ def test_the_overview_is_drawn_in_light_and_in_dark(fleet, tmp_path, scheme, top
         f"--window-size={SIZE[0]},{SIZE[1]}",
         f"--blink-settings=preferredColorScheme={scheme}",
     )
-    with opened(fleet) as address:
+    with fleet.opened() as address:
         assert browse(address, *flags).complaints == []
     drawn = picture(shot)
     assert (drawn.size, drawn.corner, drawn.inked > 0.01) == (SIZE, top, True)
 
 
 def test_the_page_refreshes_itself_and_its_policy_stops_nothing_of_its_own(fleet):
-    with opened(fleet) as address:
+    with fleet.opened() as address:
         seen = browse(address, "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
     assert seen.complaints == []
     assert ("All is well: 1 job runs on 1 node." in seen.text, "not connected" in seen.text) == (True, False)
@@ -118,7 +105,7 @@ def test_the_page_refreshes_itself_and_its_policy_stops_nothing_of_its_own(fleet
 
 def test_a_log_is_followed_through_the_proxy(fleet):
     """Its lines come in parts, while the answer goes on."""
-    with opened(fleet, "job/seen/primary/web") as address, browser() as page:
+    with fleet.opened("job/seen/primary/web") as address, browser() as page:
         page.visit(address)
         page.click('a[href$="/log"]')
         page.until("document.querySelector('.log pre').textContent.includes('it runs')")
@@ -126,7 +113,7 @@ def test_a_log_is_followed_through_the_proxy(fleet):
 
 
 def test_actions_go_through_the_proxy(fleet):
-    with opened(fleet, "job/seen/primary/web", "--act") as address, browser() as page:
+    with fleet.opened("job/seen/primary/web", "--act") as address, browser() as page:
         page.visit(address)
         page.click('a[href$="/restart"]')
         page.click("form.ask button")
@@ -134,7 +121,7 @@ def test_actions_go_through_the_proxy(fleet):
 
 
 def test_a_page_of_a_resource_opens_by_its_name(fleet):
-    with opened(fleet, "job/seen/primary/web") as address:
+    with fleet.opened("job/seen/primary/web") as address:
         seen = browse(address, "--dump-dom")
     assert seen.complaints == []
     assert "<h1>job/seen/primary/web</h1>" in seen.text
@@ -142,7 +129,7 @@ def test_a_page_of_a_resource_opens_by_its_name(fleet):
 
 
 def test_the_page_of_moves_refreshes_itself_too(fleet):
-    with opened(fleet) as address:
+    with fleet.opened() as address:
         seen = browse(address.replace("/ui?", "/ui/moves?"), "--dump-dom", f"--virtual-time-budget={TWO_REFRESHES}")
     assert seen.complaints == []
     assert ("No job is moving." in seen.text, "not connected" in seen.text) == (True, False)

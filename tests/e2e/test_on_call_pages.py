@@ -5,86 +5,87 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
 
-from rmctl.resources.names import Ref, wire_of
-from rmctl.resources.registry import define
-from rmctl.store import events, resources
+from rmctl.resources.conditions import condition
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import LogTail
+from rmctl.store import events, nodes, resources
+from rmctl.store.db.transaction import Tx
 from tests.support.browser import Browser, browser
-from tests.support.http_serving import API, Served, serving
-from tests.support.page_fleet import fill
+from tests.support.builders import a_pool
+from tests.support.fleet import a_fleet
+from tests.support.page_fleet import put
+from tests.support.page_scene import FAILING_JOB, HOSTILE_JOB, WAITING_JOB, Scene, a_scene
 
 AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
-JOB = "channel-00014.primary.encode"
-HOSTILE = f"<script>alert(1)</script>\u202egnp{'x' * 400}"
-PAGES = (
-    "", "/jobs", "/fleet", "/moves", "/runs", "/kinds", "/notes", f"/job/{JOB}", f"/job/{JOB}/log",
-    "/node/edge-0001", "/pool/edge", f"/job/{JOB}/restart", "/node/edge-0001/drain", f"/note/{wire_of(HOSTILE)}",
-)  # fmt: skip
+VIOLATIONS = """axe.run({resultTypes: ['violations'], preload: false}).then(
+    found => found.violations.map(one => [one.id, one.nodes[0].html.slice(0, 200)]))"""
+OVERFLOWING = """[...document.querySelectorAll('html, main, main div:not(.log), tbody tr > *, p, h1, dd, form')]
+    .filter(one => one.scrollWidth > Math.max(one.offsetWidth, one.clientWidth) + 1)
+    .map(one => one.outerHTML.slice(0, 200))"""
+JOB = FAILING_JOB
 WIDE, TABLET, PHONE = (1440, 900), (1024, 800), (390, 844)
 
 
-class Stage(NamedTuple):
-    """A served fleet, and a browser whose session may act."""
-
-    served: Served
-    browser: Browser
-    home: str
+@pytest.fixture(scope="module")
+def scene() -> Iterator[Scene]:
+    with a_scene() as found:
+        yield found
 
 
 @pytest.fixture(scope="module")
-def stage() -> Iterator[Stage]:
-    define("note")
-    with serving() as served, browser() as page:
-        fill(served.store.write)
-        key = {"rmctl/key": HOSTILE}
-        served.store.write(
-            lambda tx: resources.create(
-                tx, Ref("note", wire_of(HOSTILE), "default"), {"text": HOSTILE}, annotations=key
-            )
-        )
-        home = f"http://127.0.0.1:{served.port}/ui"
-        page.visit(f"{home}?token={token(served, act=True)}")
-        yield Stage(served, page, home)
+def acting(scene) -> Iterator[Browser]:
+    with browser() as found:
+        found.visit(scene.login(act=True))
+        yield found
 
 
-def token(served: Served, **wish: Any) -> str:
-    return str(served.client.post(f"{API}/tokens/pages", json=wish).json()["token"])
+@pytest.fixture
+def page(acting) -> Iterator[Browser]:
+    acting.show(*WIDE, dark=False)
+    acting.complaints.clear()
+    yield acting
+    acting.allow_scripts(allowed=True)
+    acting.visit("about:blank")
 
 
-def heading(page: Browser) -> str:
-    return str(page.evaluate("document.querySelector('h1').textContent"))
+def put_log(scene: Scene, job: str, lines: int) -> None:
+    def write(tx: Tx) -> None:
+        uid = resources.get(tx, Ref("job", job, "default")).uid
+        nodes.put_log_tail(tx, LogTail(uid, "i-1", 1, b"".join(b"line %d\n" % n for n in range(lines)), False, tx.now))
+
+    scene.served.store.write(write)
 
 
-def test_five_tasks_of_a_person_on_call(stage):
+def test_five_tasks_of_a_person_on_call(scene, page):
     """Find the failing job, read why, read its log, restart it, drain its node."""
-    page, served = stage.browser, stage.served
-    page.show(*WIDE, dark=False)
-    page.visit(stage.home)
-    assert heading(page) == "14 jobs wait for a place, and 2 more resources need attention."
+    served = scene.served
+    page.visit(scene.home)
+    assert page.text("h1") == "14 jobs wait for a place, and 3 more resources need attention."
     page.click('.causes li:nth-child(2) a[href*="state=CrashLooping"]')
     assert page.evaluate("document.querySelectorAll('tbody tr').length") == 2
 
     page.click(f'tbody a[href="/ui/job/{JOB}"]')
-    assert "no such file" in page.evaluate("document.querySelector('.why').textContent")
+    assert "no such file" in page.text(".why")
 
     page.click(f'a[href="/ui/job/{JOB}/log"]')
-    assert page.until("document.querySelector('.log pre').textContent") == "reading manifest.yaml\nno such file\n"
+    assert page.text(".log pre") == "reading manifest.yaml\nno such file\n"
 
     page.click(f'.trail a[href="/ui/job/{JOB}"]')
     page.click(f'a[href="/ui/job/{JOB}/restart"]')
-    assert heading(page) == "Restart job/channel-00014/primary/encode?"
+    assert page.text("h1") == "Restart job/channel-00014/primary/encode?"
     page.click("form.ask button")
-    assert "is being restarted" in page.evaluate("document.querySelector('.done').textContent")
+    assert "is being restarted" in page.text(".done")
     assert served.get(f"jobs/{JOB}")["spec"]["restartedAt"]
 
     page.click('.side a[href="/ui/node/batch-0014"]')
     page.click('a[href="/ui/node/batch-0014/drain"]')
+    assert "moves to batch-" in page.text("tbody")
     page.fill("#reason", "new disks")
     page.click("form.ask button")
-    assert "To take it back: rmctl uncordon batch-0014" in page.evaluate("document.querySelector('.done').textContent")
+    assert "To take it back: rmctl uncordon batch-0014" in page.text(".done")
     assert served.get("drains/batch-0014")["spec"]["reason"] == "new disks"
     with served.store.read() as tx:
         audited = events.list_for(tx, Ref("drain", "batch-0014"))
@@ -92,81 +93,155 @@ def test_five_tasks_of_a_person_on_call(stage):
     assert page.complaints == []
 
 
-@pytest.mark.parametrize(
-    ("size", "dark", "rules"), [(PHONE, True, None), (TABLET, False, ["color-contrast"]), (WIDE, False, None)]
-)
-def test_no_page_is_hard_to_read_or_wider_than_its_window(stage, size, dark, rules):
-    """axe-core finds nothing in either theme, and hostile names stay text."""
-    page = stage.browser
-    page.show(*size, dark=dark)
-    only = f", {{runOnly: {json.dumps(rules)}}}" if rules else ""
-    for path in PAGES:
-        page.visit(stage.home + path)
+@pytest.mark.one_of("window of the pages")
+@pytest.mark.parametrize("size", [PHONE, TABLET, WIDE], ids=["phone", "tablet", "wide"])
+def test_no_page_is_hard_to_read_or_wider_than_its_window(scene, page, size):
+    """axe-core finds nothing in either theme, and hostile texts stay in their boxes at every width."""
+    found = {}
+    for name, path in scene.pages.items():
+        page.visit(scene.home + path)
+        page.evaluate("document.querySelectorAll('details').forEach(one => { one.open = true; })")
+        for window in (WIDE, TABLET, PHONE):
+            page.show(*window, dark=False)
+            found[name, window] = page.evaluate(OVERFLOWING)
         page.evaluate(AXE)
-        found = page.evaluate(
-            f"axe.run(document{only}).then(found => found.violations.map(one => "
-            "[one.id, one.nodes.length, one.nodes[0].html.slice(0, 200)]))"
-        )
-        wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
-        assert (path, found, wide, page.complaints) == (path, [], False, [])
+        for theme in ("light", "dark"):
+            page.show(*size, dark=theme == "dark")
+            found[name, theme] = page.evaluate(VIOLATIONS)
+    assert ({where: faults for where, faults in found.items() if faults}, page.complaints) == ({}, [])
 
 
-def test_a_refresh_keeps_the_place_of_the_reader(stage):
-    page, served = stage.browser, stage.served
-    page.show(*WIDE, dark=False)
-    page.visit(f"{stage.home}/job/{JOB}")
+@pytest.mark.parametrize("dark", [False, True])
+def test_borders_and_bars_have_enough_contrast(scene, page, dark):
+    """axe-core measures only texts by itself."""
+    page.show(*WIDE, dark=dark)
+    page.visit(f"{scene.home}/runs")
+    page.evaluate(AXE)
+    pairs = [("edge", "paper"), ("edge", "card"), ("claimed", "free"), ("claimed", "paper"), ("bad", "free")]
+    value = "getComputedStyle(document.body).getPropertyValue('--' + name)"
+    colour = f"name => new axe.commons.color.Color().parseString({value})"
+    assert (
+        min(page.evaluate(f"{json.dumps(pairs)}.map(two => axe.commons.color.getContrast(...two.map({colour})))")) >= 3
+    )
+
+
+def test_a_stacked_table_is_still_a_table_for_a_screen_reader(scene, page):
+    page.show(*PHONE, dark=False)
+    page.visit(f"{scene.home}/jobs?q=channel-0999")
+    assert (page.names_of("table"), len(page.names_of("row"))) == (["jobs, 1 to 10 of 10"], 11)
+    assert page.names_of("columnheader") == ["Job", "State", "For", "Node", "Restarts", "Why", "Log"]
+    assert page.names_of("rowheader") == [f"channel-0999{n}/primary/encode" for n in range(10)]
+    assert page.names_of("searchbox") == ["Search jobs"]
+
+
+def test_a_refresh_keeps_the_focus_while_a_section_appears_above_it(scene, page):
+    job = "channel-00100.primary.encode"
+    page.visit(f"{scene.home}/job/{job}")
     page.evaluate("document.querySelector('#spec').open = true; document.querySelector('#spec summary').focus()")
-    assert served.patch(f"jobs/{JOB}", {"spec": {"active": False}}).is_success
-    page.until("document.querySelector('#spec pre').textContent.includes('\"active\": false')")
-    assert page.evaluate("[document.activeElement.parentNode.id, document.querySelector('#spec').open]") == [
-        "spec",
-        True,
-    ]
+    put_log(scene, job, 3)
+    assert scene.served.patch(f"jobs/{job}", {"spec": {"active": False}}).is_success
+    page.until_text("#spec pre", '"active": false')
+    assert "Last output\nline 0" in page.text("main")
+    assert page.evaluate("document.activeElement.matches('#spec[open] summary')")
 
-    page.visit(f"{stage.home}/jobs")
+
+def test_a_refresh_keeps_selected_text_typed_text_and_the_row_at_hand(scene, page):
+    page.visit(f"{scene.home}/pools")
+    page.evaluate("setInterval(() => dispatchEvent(new Event('pointermove')), 1000)")
     page.fill("#q", "half-ty")
-    assert served.patch(f"jobs/{JOB}", {"spec": {"active": True}}).is_success
-    before = page.requests
-    while page.requests < before + 2:
-        page.evaluate("new Promise(requestAnimationFrame)")
-    assert page.evaluate("[document.activeElement.id, document.querySelector('#q').value]") == ["q", "half-ty"]
+    page.evaluate("getSelection().selectAllChildren(document.querySelector('h1'))")
+    ready = condition("Ready", True, "HasCapacity", "is new")
+    scene.served.store.write(lambda tx: put(tx, Ref("pool", "added"), a_pool(), ready))
+    page.until_text("#hint", "There are changes.")
+    assert page.evaluate("getSelection().toString()") == "All 4 pools are as asked."
+
+    page.evaluate("getSelection().empty(); document.querySelector('tbody a').focus()")
+    page.until_text("h1", "All 5 pools")
+    assert (page.text("tbody a"), page.text("#hint")) == ("batch", "There are changes. Show them")
+
+    page.fill("#q", "")
+    page.until_text("tbody a", "added")  # although the server has no more news
+    assert (page.evaluate("document.activeElement.value"), page.text("#hint")) == ("half-ty", "")
 
 
-def test_the_log_of_the_worst_job_is_within_reach_of_the_keyboard(stage):
-    page = stage.browser
-    page.show(*WIDE, dark=False)
-    page.visit(f"{stage.home}/jobs?state=CrashLooping")
+def test_a_reader_of_a_log_stays_in_place_while_1000_lines_come(scene, page):
+    job, top = "channel-00101.primary.encode", "document.querySelector('.log pre').getBoundingClientRect().top"
+    put_log(scene, job, 100)
+    page.visit(f"{scene.home}/job/{job}/log")
+    put_log(scene, job, 200)
+    page.until_text(".log", "line 199")
+    assert page.evaluate("document.querySelector('.log').scrollTop") == 0
+    before = page.evaluate(f"document.querySelector('.log').scrollTop = -3000; {top}")
+    put_log(scene, job, 1200)
+    page.until_text("#news", "1000 new lines")
+    assert page.evaluate(top) == pytest.approx(before, abs=1)
+    page.evaluate("document.querySelector('#news').click()")
+    page.until("!document.querySelector('#news').textContent")
+
+
+def test_the_log_of_the_worst_job_is_within_12_keys_of_the_overview(scene, page):
+    page.visit(scene.home)
+    keys = 0
+    for wanted in ("To the content", "channel-00000/primary/encode", "To the content", "Log"):
+        while page.evaluate("document.activeElement.textContent") != wanted and keys < 12:
+            page.press("Tab")
+            keys += 1
+            assert page.evaluate("getComputedStyle(document.activeElement).outlineStyle") != "none"
+        page.press("Enter", loads=wanted != "To the content")
+        keys += 1
+    assert (page.evaluate("location.pathname"), keys <= 12) == (f"/ui/job/{WAITING_JOB}/log", True)
     page.press("/")
-    assert page.evaluate("document.activeElement.id") == "q"
-    presses = 0
-    while page.evaluate("document.activeElement.textContent") != "Log":
+    assert page.evaluate("[document.activeElement.id, document.activeElement.value]") == ["q", ""]
+    for _ in range(10):
+        if page.evaluate("document.activeElement.matches('.foot a')"):
+            return
         page.press("Tab")
-        presses += 1
-        assert page.evaluate("getComputedStyle(document.activeElement).outlineStyle") != "none"
-    assert presses <= 20
+    pytest.fail("the focus does not get past the log")
 
 
-def test_pages_work_without_a_script(stage):
-    with browser() as plain:
-        plain.visit(f"{stage.home}?token={token(stage.served)}")
-        plain.without_scripts()
-        plain.visit(f"{stage.home}/jobs")
-        plain.click("#next")
-        assert "51 to 100 of 10,000" in plain.evaluate("document.body.textContent")
-        plain.fill("#q", "channel-0999")
-        plain.click(".find button")
-        assert "1 to 10 of 10" in plain.evaluate("document.body.textContent")
-        plain.visit(f"{stage.home}/job/{JOB}")
-        assert "Restart" not in plain.evaluate("document.querySelector('.buttons').textContent")
+def test_pages_work_without_a_script(scene, page):
+    page.allow_scripts(allowed=False)
+    page.visit(f"{scene.home}/jobs")
+    page.click("#next")
+    assert page.text(".turn span") == "51 to 100 of 10,001"
+    page.fill("#q", "channel-0999")
+    page.click(".find button")
+    page.click('thead a[href$="sort=name"]')
+    page.click('thead a[href$="sort=-name"]')
+    assert (page.text(".turn span"), page.text("tbody a")) == ("1 to 10 of 10", "channel-09999/primary/encode")
+
+    page.visit(f"{scene.home}/job/{HOSTILE_JOB.name}/log?project=blue")
+    page.fill("#q", "RED")
+    page.click(".find button")
+    assert page.text(".log mark") == "red"
+    page.click("main [role=status] a")
+    assert page.text(".log").startswith('red\n"><script>')
+
+    page.visit(f"{scene.home}/node/edge-0004/drain")
+    page.click("form.ask button")
+    assert scene.served.get("drains/edge-0004")["spec"]["node"] == "edge-0004"
 
 
-def test_pages_stay_within_their_budget(stage):
+def test_an_open_page_says_that_its_server_is_away_and_comes_back_with_it(page):
+    with a_fleet() as fleet:
+        server = fleet.server()
+        with fleet.opened() as address:
+            page.visit(address)
+            server.popen.terminate()
+            server.popen.wait()
+            page.until_text("#hint", "Not connected since")
+            fleet.server()
+            page.until_text("#live", "live, ")
+            assert (page.text("#hint"), "Room by pool" in page.text("main")) == ("", True)
+
+
+def test_pages_stay_within_their_budget(scene):
     """Bytes and requests are counted, never time."""
     sizes = {}
     for path in ("", "/jobs", "/fleet"):
-        answer = stage.served.client.get(f"/ui{path}", headers={"Accept": "text/html"})
+        answer = scene.served.client.get(f"/ui{path}", headers={"Accept": "text/html"})
         sizes[path] = answer.num_bytes_downloaded
-        same = stage.served.client.get(
+        same = scene.served.client.get(
             f"/ui{path}", headers={"Accept": "text/html", "If-None-Match": answer.headers["etag"]}
         )
         assert (same.status_code, same.content) == (304, b"")

@@ -29,7 +29,7 @@ class BrowserError(Exception):
 
 
 class Browser:
-    """One page of a browser. `complaints` are errors of its console, `received` counts the bytes of its answers."""
+    """One page of a browser. `complaints` are errors of its console."""
 
     def __init__(self, commands: int, answers: int) -> None:
         self._commands = commands
@@ -38,13 +38,12 @@ class Browser:
         self._last = 0
         self._session = ""
         self.complaints: list[str] = []
-        self.received = 0
-        self.requests = 0
         self._loaded = 0
         target = self._call("Target.createTarget", url="about:blank")["targetId"]
         self._session = self._call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        for domain in ("Page", "Runtime", "Log", "Network"):
+        for domain in ("Page", "Runtime", "Log"):
             self._call(f"{domain}.enable")
+        self._call("Emulation.setFocusEmulationEnabled", enabled=True)
 
     def close(self) -> None:
         self._answers.close()
@@ -69,10 +68,19 @@ class Browser:
 
     def until(self, script: str) -> Any:
         """Waits in the page until the value of a script is true."""
-        loop = (
-            f"for (;;) {{ const found = {script}; if (found) return found; await new Promise(requestAnimationFrame); }}"
-        )
+        loop = f"for (;;) {{ const is = {script}; if (is) return is; await new Promise(go => setTimeout(go, 50)); }}"
         return self.evaluate(f"(async () => {{ {loop} }})()")
+
+    def text(self, selector: str) -> str:
+        return str(self.evaluate(f"document.querySelector({json.dumps(selector)}).textContent"))
+
+    def until_text(self, selector: str, part: str) -> None:
+        self.until(f"document.querySelector({json.dumps(selector)}).textContent.includes({json.dumps(part)})")
+
+    def names_of(self, role: str) -> list[str]:
+        """The names that a screen reader gets for the elements of a role."""
+        found = self._call("Accessibility.getFullAXTree")["nodes"]
+        return [one["name"]["value"].strip() for one in found if not one["ignored"] and one["role"]["value"] == role]
 
     def click(self, selector: str) -> None:
         """Clicks a link or button, and waits for the page that follows."""
@@ -84,12 +92,15 @@ class Browser:
         self.evaluate(f"document.querySelector({json.dumps(selector)}).focus()")
         self._call("Input.insertText", text=text)
 
-    def press(self, key: str) -> None:
-        code = KEYS[key]
+    def press(self, key: str, *, loads: bool = False) -> None:
+        """With `loads`, waits for the page that follows."""
+        code, before = KEYS[key], self._loaded
         text = {"Enter": "\r", "Tab": ""}.get(key, key)
         values = {"key": key, "code": key, "windowsVirtualKeyCode": code, **({"text": text} if text else {})}
         self._call("Input.dispatchKeyEvent", type="keyDown" if text else "rawKeyDown", **values)
         self._call("Input.dispatchKeyEvent", type="keyUp", key=key, code=key, windowsVirtualKeyCode=code)
+        if loads:
+            self.until_loaded(before)
 
     def show(self, width: int, height: int, *, dark: bool) -> None:
         """The size of the window, and the theme that the reader prefers."""
@@ -98,8 +109,8 @@ class Browser:
         feature = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self._call("Emulation.setEmulatedMedia", features=[feature])
 
-    def without_scripts(self) -> None:
-        self._call("Emulation.setScriptExecutionDisabled", value=True)
+    def allow_scripts(self, *, allowed: bool) -> None:
+        self._call("Emulation.setScriptExecutionDisabled", value=not allowed)
 
     def picture(self, path: Path, *, whole: bool = True) -> None:
         found = self._call("Page.captureScreenshot", format="png", captureBeyondViewport=whole)
@@ -137,10 +148,6 @@ class Browser:
                 self.complaints.append(str(values["exceptionDetails"]))
             case "Log.entryAdded" if values["entry"]["level"] in ("error", "warning"):
                 self.complaints.append(f"{values['entry']['text']} {values['entry'].get('url', '')}")
-            case "Network.requestWillBeSent":
-                self.requests += 1
-            case "Network.loadingFinished":
-                self.received += int(values["encodedDataLength"])
 
 
 @contextmanager

@@ -83,6 +83,15 @@ class Fleet:
         """Start an agent that has joined before, with its stored credential."""
         return self._started("agent", "--node", name, *flags)
 
+    @contextmanager
+    def opened(self, *words: str) -> Iterator[str]:
+        """The address that `rmctl open` prints, while its proxy runs."""
+        proxy = self._started("open", "--print", *words)
+        try:
+            yield proxy.line.strip()
+        finally:
+            proxy.popen.terminate()
+
     def _started(self, *words: str) -> Process:
         """Start a process, and wait until it prints that it is ready."""
         with (self.folder / f"{words[0]}.log").open("a") as log:

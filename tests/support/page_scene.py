@@ -31,8 +31,8 @@ from rmctl.store import events, nodes, resources, workflow_runs, workflow_steps
 from rmctl.store.capacity import device_bookings, fleet_rooms, ledger, usage
 from rmctl.store.db.tables import machines, pool_usage
 from rmctl.store.db.transaction import Tx
-from tests.support.builders import a_bundle, a_job_spec
-from tests.support.http_serving import API, Served, serving
+from tests.support.builders import a_bundle, a_job_entry, a_job_spec
+from tests.support.http_serving import API, Served, a_document, serving
 from tests.support.page_fleet import fill, put
 
 HOSTILE = f'"><script>alert(1)</script><img src=x>\u202egnp{"x" * 460}'
@@ -76,7 +76,11 @@ def a_scene(jobs: int = 10_000, count: int = 300) -> Iterator[Scene]:
     ) as served:
         write = served.store.write
         fill(write, jobs, count)
-        for part in (_devices, _cloud, _hostile_job, _history, _moves):
+        write(_cloud)
+        for word in ("first", HOSTILE):
+            spec = a_bundle(a_job_entry(command=["echo", word]), pool="cloud")
+            served.apply(a_document("bundle", LONG, spec, project="blue", labels={LONG: LONG})).raise_for_status()
+        for part in (_devices, _hostile_job, _history, _moves):
             write(part)
         run = write(_run)
         fleet = Fleet(served.store)
@@ -115,7 +119,7 @@ def _devices(tx: Tx) -> None:
         booked = tuple(Booking(card.id) for card in cards if card.healthy)
         ledger.reserve(tx, Allocation(f"g-{number}", job.uid, job.ref, "i-1", "encode", node, 0, devices=booked))
     device_bookings.set_devices(tx, "edge-0001", [Device("sdi-0", "capture", {"model": HOSTILE})])
-    ledger.block(tx, "encode-0003", "cordoned", HOSTILE)
+    ledger.block(tx, "encode-0003", "cordoned")
 
 
 def _cloud(tx: Tx) -> None:
@@ -130,10 +134,7 @@ def _cloud(tx: Tx) -> None:
 
 
 def _hostile_job(tx: Tx) -> None:
-    bundle = resources.create(tx, Ref("bundle", LONG, "blue"), a_bundle(pool="cloud"), labels={LONG: LONG})
-    changed = a_bundle(pool="cloud")
-    changed["jobs"][0]["command"] = ["echo", HOSTILE]
-    resources.replace(tx, bundle, document=changed)
+    bundle = resources.get(tx, Ref("bundle", LONG, "blue"))
     spec, failing = (
         a_job_spec("encode", bundle=LONG, pool="cloud"),
         condition("Ready", False, "Exited", f"exit 1: {HOSTILE}"),
@@ -177,7 +178,6 @@ def _moves(tx: Tx) -> None:
         jobs=jobs,
         counts=DrainCounts(total=23, moved=21, stuck=1),
     )
-    ledger.block(tx, "batch-0020", "draining")
     phases = (
         PhaseTimes(name="placing", started_at=tx.now - 40, ended_at=tx.now - 30),
         PhaseTimes(name="preparing", started_at=tx.now - 30),

@@ -10,6 +10,7 @@ from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import pauses, resources, workflow_runs, workflow_steps
+from rmctl.store.capacity import ledger
 from rmctl.store.capacity.ledger import DRAINING
 from rmctl.store.db.transaction import Tx
 
@@ -32,7 +33,7 @@ def of_job(tx: Tx, job: Job) -> tuple[str, ...]:
     match ready.reason if ready else "":
         case "NoFit" if job.spec.node_service:
             return (f"rmctl why node/{job.spec.node}",)
-        case "NoFit" if not any(node.spec.pool == job.spec.pool for node in resources.list_all(tx, "node")):
+        case "NoFit" if not _has_nodes(tx, job.spec.pool):
             return (f"rmctl node join NAME --pool {job.spec.pool}",)
         case "Provisioning" if job.status.node:
             return (f"rmctl get node/{job.status.node} -w",)
@@ -50,6 +51,12 @@ def of_job(tx: Tx, job: Job) -> tuple[str, ...]:
             return (f"rmctl start {name}",)
         case _:
             return (f"rmctl logs {name} -f",) if job.status.node else (f"rmctl describe {job.ref}",)
+
+
+def _has_nodes(tx: Tx, pool: str) -> bool:
+    """Reads the nodes only if the pool has no capacity."""
+    has_capacity = any(capacity for capacity, _ in ledger.rollup(tx, pool).values())
+    return has_capacity or any(node.spec.pool == pool for node in resources.list_all(tx, "node"))
 
 
 def has_no_place(job: Stored) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -252,7 +253,7 @@ def _spare_pool(tx: Tx, spares: SparePool) -> tuple[list[Section], tuple[str, ..
 
 def _other(tx: Tx, resource: Stored) -> tuple[list[Section], tuple[str, ...]]:
     runs = Section("Child runs", next_steps.rows(tx, resource))
-    steps = (*next_steps.steps(tx, resource), f"rmctl describe {shown(resource.ref.kind, resource.key)}")
+    steps = (*next_steps.steps(tx, resource), f"rmctl describe {shlex.quote(shown(resource.ref.kind, resource.key))}")
     return [runs], steps
 
 

@@ -65,7 +65,7 @@ class Acting:
         if refused:
             return await self._ask(request, action, target, refused)
         try:
-            done = await action.do(request, target, form)
+            done = render.scoped(await action.do(request, target, form), target.project)
         except Problem as problem:
             return await self._ask(request, action, target, problem.message)
         mark = "&" if "?" in target.page else "?"

@@ -9,9 +9,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
 
-from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.pages.index import Line, Lines
-from rmctl.api.http.pages.render import HOME, address
+from rmctl.api.http.pages.render import HOME, address, scoped
 from rmctl.api.http.summary import VERBS
 from rmctl.resources.registry import stored_kind
 
@@ -94,7 +93,6 @@ def _cause(group: Sequence[Line], now: float) -> Cause:
     who = first.name if first.kind == "job" else f"{first.kind}/{first.name}"
     if len(group) > 1:
         who, clause = f"{len(group):,} {stored_kind(first.kind).plural}", plural(clause)
-    project = f" -p {first.project}" if first.project not in ("", DEFAULT_PROJECT) else ""
     return Cause(
         f"{who}{joint}{clause}",
         detail,
@@ -104,7 +102,7 @@ def _cause(group: Sequence[Line], now: float) -> Cause:
         len(group),
         tuple(Member(line.name, _address(line)) for line in members),
         _rows(group) if len(group) > 1 else _address(first),
-        f"rmctl why{project} {shlex.quote(f'{first.kind}/{first.name}')}",
+        scoped(shlex.join(["rmctl", "why", f"{first.kind}/{first.name}"]), first.project),
         hashlib.sha256(repr(_key(first)).encode()).hexdigest()[:12],
     )
 

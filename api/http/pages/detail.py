@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.explain.why import Findings, Section, exit_cells, explain_pool, why
 from rmctl.api.http.pages.charts import WIDTH, Hour, Part, hour
 from rmctl.api.http.pages.devices import NodeDevice, list_devices
@@ -15,7 +14,7 @@ from rmctl.api.http.pages.entries import Entry, Event, Named, Room, entry, event
 from rmctl.api.http.pages.funnel import Stage, funnel
 from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.output import Cleaner
-from rmctl.api.http.pages.render import HOME, address, log_address
+from rmctl.api.http.pages.render import HOME, address, log_address, scoped
 from rmctl.api.http.pages.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.presentation import show
 from rmctl.api.http.resources.logs import select_tail
@@ -161,7 +160,7 @@ def detail(
         name,
         resource.ref.kind,
         stored_kind(resource.ref.kind).plural,
-        f"rmctl why{f' -p {project}' if project not in ('', DEFAULT_PROJECT) else ''} {shlex.quote(name)}",
+        scoped(f"rmctl why {shlex.quote(name)}", project),
         reasons.sentence.removesuffix(pause).rstrip() if pause else reasons.sentence,
         _ready_since(document),
         entry(document, tx.now, tiers),

@@ -120,13 +120,12 @@ def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
 
 
 def _with_blocks(tx: Tx, row: Row) -> Row:
-    """A node that is ready is odd because it takes no new jobs: its row says why, and since when."""
+    """A node that is ready is odd because it takes no new jobs: its row says since when."""
     blocks = ledger.block_rows(tx, row.line.stored_name)
     if row.look != "good" or not blocks:
         return row
-    why = "; ".join(f"{block.reason}: {block.cause}" if block.cause else block.reason for block in blocks)
     since = min(block.since for block in blocks)
-    return Row(row.entry._replace(reason="Closed", detail=why), row.line._replace(since=since), "unsure")
+    return Row(row.entry._replace(reason="Closed"), row.line._replace(since=since), "unsure")
 
 
 def _sentence(nodes: Sequence[Line]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Hashable
 from threading import Lock
 from typing import NamedTuple
 
@@ -20,10 +21,12 @@ class Stamp(NamedTuple):
     revision: int
     paused: bool
     minute: int
+    beside: int
 
 
-def stamp(tx: Tx) -> Stamp:
-    return Stamp(changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // VALID_SECONDS))
+def stamp(tx: Tx, beside: Hashable) -> Stamp:
+    """`beside` are the parts of the page that change without a revision."""
+    return Stamp(changes.head(tx), pauses.find_hold(tx) is not None, int(tx.now // VALID_SECONDS), hash(beside))
 
 
 class Known:

@@ -121,6 +121,7 @@ def _templates() -> Environment:
         "instant": _instant,
         "log_address": log_address,
         "marked": marked,
+        "scoped": scoped,
         "money": "{:,.2f}".format,
     }
     return found
@@ -159,6 +160,11 @@ def marked(text: str) -> Markup:
     """A text with its commands, which stand between backticks, set as code."""
     parts = [escape(visible(part)) for part in text.split("`")]
     return Markup("").join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in enumerate(parts))
+
+
+def scoped(text: str, project: str) -> str:
+    """A text whose commands name the project, unless it is the default one."""
+    return text if project in ("", "default") else re.sub(r"(^|`)rmctl ", rf"\1rmctl -n {project} ", text)
 
 
 def log_address(page: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any, TypeVar
 
 from starlette.requests import Request
@@ -40,6 +40,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import spelled
 from rmctl.resources.names import Ref, job_key, label_problem
 from rmctl.resources.registry import BUILT_IN, BY_NAME, kind_named, kind_of_plural
+from rmctl.store import nodes, workflow_steps
 from rmctl.store import resources as stored
 from rmctl.store.auth import api_tokens
 from rmctl.store.db.transaction import Tx
@@ -137,7 +138,11 @@ class Pages:
                 return detail(tx, lines, resource, None, named)
             return detail(tx, lines, resource, self._services.explain(tx, resource))
 
-        return await self._show(request, "detail", place_of(kind), read)
+        def output(tx: Tx) -> Hashable:
+            tails = nodes.list_log_tails(tx, stored.get(tx, ref).uid) if kind.name == "job" else ()
+            return tuple(tail.text for tail in tails)
+
+        return await self._show(request, "detail", place_of(kind), read, output)
 
     async def act(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])
@@ -166,9 +171,12 @@ class Pages:
         return await self._show(request, "runs", "runs", lambda tx, _lines: runs(tx))
 
     async def run(self, request: Request) -> Response:
-        return await self._show(
-            request, "run", "runs", lambda tx, _lines: run_detail(tx, request.path_params["run"]), still=False
-        )
+        run_id = request.path_params["run"]
+
+        def progress(tx: Tx) -> Hashable:
+            return tuple((step.name, step.state) for step in workflow_steps.list_of(tx, run_id))
+
+        return await self._show(request, "run", "runs", lambda tx, _lines: run_detail(tx, run_id), progress)
 
     async def kinds(self, request: Request) -> Response:
         return await self._show(request, "kinds", "kinds", lambda tx, lines: kinds(lines, tx.now))
@@ -180,7 +188,7 @@ class Pages:
             found = await logs.read(request, ref, known, self._services.now())
         except (Problem, StoreError) as error:
             return self._refused(request, messages.problem_of(error))
-        return await self._show(request, "log", "jobs", lambda _tx, _lines: found, still=False)
+        return await self._show(request, "log", "jobs", lambda _tx, _lines: found, lambda _tx: found)
 
     async def log_text(self, request: Request) -> Response:
         return logs.text(request, ref_of(request, BY_NAME["job"]))
@@ -205,10 +213,17 @@ class Pages:
         answer = {"kind": "PageToken", "apiVersion": "rmctl/v1", "token": raw, "path": f"{HOME}?token={raw}"}
         return messages.json_response({**answer, "expiresAt": expires}, 201)
 
-    async def _show(self, request: Request, name: str, place: str, read: Read[Any], *, still: bool = True) -> Response:
+    async def _show(
+        self,
+        request: Request,
+        name: str,
+        place: str,
+        read: Read[Any],
+        beside: Callable[[Tx], Hashable] = lambda _tx: None,
+    ) -> Response:
         """The page of a template, as JSON for who asks, or no body for a reader who has it already.
 
-        A page that is not `still` shows more than the store.
+        `beside` reads the parts of the page that change without a revision.
         """
         caller, as_json = messages.caller(request), wants_json(request)
         page = (str(request.url), caller.name, caller.role)
@@ -216,8 +231,8 @@ class Pages:
         done = self._acting.forms.told(reader_of(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
-            now = stamp(tx)
-            if still and not as_json and self._known.is_fresh(page, tag, now):
+            now = stamp(tx, beside(tx))
+            if not as_json and self._known.is_fresh(page, tag, now):
                 return None
             lines = self._index.read(tx)
             found = read(tx, lines)

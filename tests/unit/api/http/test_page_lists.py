@@ -5,6 +5,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -187,6 +189,26 @@ def test_the_index_follows_the_store(tmp_path):
         assert seen() == {"p": "HasCapacity", "q": "-"}
         store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, ref)))
         assert seen() == {"q": "-"}
+
+
+def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
+    def change(tx: Any, ref: Ref, ready: bool) -> None:
+        found = resources.find(tx, ref)
+        if found is None:
+            put(tx, ref, {"images": ["a"]}, condition("Ready", ready, "Some", "x"))
+        elif ready:
+            resources.replace(tx, found, document={"images": [f"a{found.generation}"]})
+        else:
+            resources.request_deletion(tx, found)
+
+    with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
+        index, random = Index(), Random(1)
+        for _ in range(60):
+            for _ in range(random.randint(1, 3)):
+                ref = Ref("template", random.choice("abc"), random.choice(("blue", "red")))
+                store.write(partial(change, ref=ref, ready=random.random() < 0.4))
+            with store.read() as tx:
+                assert index.read(tx) == Index().read(tx)
 
 
 def test_a_damaged_row_is_named_and_not_listed(tmp_path):

@@ -1,0 +1,215 @@
+"""The pages of a fleet that has some of everything: cost, usage, devices, the funnel, notices and actions."""
+
+from __future__ import annotations
+
+import html
+import re
+import shlex
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import httpx
+import psutil
+import pytest
+
+from rmctl.api.http.pages.fleet import MOST_SQUARES
+from rmctl.api.http.pages.funnel import ORDER, TITLES, Reason, Stage, funnel
+from rmctl.api.http.services import Explanation
+from rmctl.placement.filters import Rejection
+from rmctl.resources.conditions import condition
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import LogTail
+from rmctl.store import nodes, resources
+from rmctl.store.db.transaction import Tx
+from tests.support.builders import a_pool
+from tests.support.http_serving import serving
+from tests.support.page_fleet import put
+from tests.support.page_scene import HOSTILE, HOSTILE_JOB, LONG, WAITING_JOB, Scene, a_scene
+
+HTML = {"Accept": "text/html"}
+
+
+@pytest.fixture(scope="module")
+def scene() -> Iterator[Scene]:
+    with a_scene(60, MOST_SQUARES - 1) as found:
+        yield found
+
+
+def data(scene: Scene, path: str) -> Any:
+    return scene.served.client.get(f"/ui{path}").raise_for_status().json()
+
+
+def text(scene: Scene, path: str) -> str:
+    return scene.served.client.get(f"/ui{path}", headers=HTML).raise_for_status().text
+
+
+def act(scene: Scene, path: str, **form: str) -> str:
+    """The page that follows the action."""
+    form["token"] = re.findall(r'name="token" value="([^"]+)"', text(scene, path))[0]
+    return html.unescape(scene.served.client.post(f"/ui{path}", data=form, headers=HTML, follow_redirects=True).text)
+
+
+def test_hostile_texts_stay_text_on_every_page(scene):
+    pages = {name: text(scene, path) for name, path in scene.pages.items()}
+    assert [name for name, page in pages.items() if re.search("<script>|<img|\u202e|\x1b", page)] == []
+    showing = {name for name, page in pages.items() if "&lt;img src=x&gt;\\u202e" in page}
+    assert showing >= {"jobs", "overview", "notes", "note", "fleet", "moves", "runs", "run", "failing", "log", "bundle"}
+
+
+def test_commands_can_be_pasted(scene):
+    note = data(scene, scene.pages["note"])
+    assert [shlex.split(line)[2:] for line in (note["command"], note["steps"][-1])] == [[f"note/{HOSTILE}"]] * 2
+    assert f"<code>rmctl -n blue logs {LONG}/primary/encode -f</code>" in text(scene, scene.pages["failing"])
+    assert f"rmctl -n blue resume bundle/{LONG}" in act(scene, f"/bundle/{LONG}/pause?project=blue", reason="x")
+
+
+def test_a_node_leads_to_its_jobs_in_other_projects(scene):
+    assert f'href="/ui/job/{HOSTILE_JOB.name}?project=blue">job/' in text(scene, f"/node/{LONG}")
+
+
+def test_cost_is_summed_by_tier_project_and_day(scene):
+    cost = data(scene, "/cost")
+    assert cost["sentence"] == "5 cloud machines cost 12.25 an hour."
+    assert cost["limits"] == [{"pool": "cloud", "per_hour": 12.25, "limit": 20, "percent": 61}]
+    sums = [(one["name"], one["machines"], one["per_hour"]) for one in cost["tiers"] + cost["projects"]]
+    assert sums == [("cloud/spot", 5, 12.25), ("blue", 1, 2.45), ("", 4, 9.8)]
+    assert [one["node"] for one in cost["idle"]] == ["spot-1", "spot-2", "spot-3", "spot-4"]
+    days = cost["days"]
+    month = sum(day["cost"] for day in days if day["date"][:7] == days[-1]["date"][:7])
+    found = (cost["total"]["today"], cost["total"]["month"], days[-3]["cost"])
+    assert found == pytest.approx((days[-1]["cost"], month, 24 * 12.25))
+
+
+def test_cost_and_held_remediation_are_in_the_frame_only_if_a_pool_has_them(scene):
+    assert 'href="/ui/cost"' in text(scene, "/runs")
+    assert "Remediation" not in text(scene, "/runs")
+    with serving() as served:
+        held = condition("RemediationHeld", True, "MassLoss", "12 of 40 nodes are silent")
+        served.store.write(lambda tx: put(tx, Ref("pool", "edge"), a_pool(), held))
+        page = served.client.get("/ui/cost", headers=HTML).text
+    assert [part in page for part in ("No cloud machine runs.", held.message, "/ui/cost")] == [True, True, False]
+
+
+def test_pools_have_their_usage_over_time(scene):
+    trends = [data(scene, "")["pools"][1]["trend"], *data(scene, "/pool/cloud")["trends"]]
+    assert [(len(one["claimed"]), max(one["capacity"]), round(max(one["claimed"]))) for one in trends] == [
+        (24, 160, 8), (96, 160, 8), (120, 160, 8),
+    ]  # fmt: skip
+
+
+def test_devices_are_counted_for_the_fleet_and_listed_for_their_node(scene):
+    (cards,) = data(scene, "/fleet?pool=encode")["devices"]
+    assert tuple(cards.values()) == ("encode", "gpu L40S", 12, 11, 0, 1, ["encode-0018"])
+    listed = [
+        (one["state"], [user["name"] for user in one["users"]]) for one in data(scene, "/node/encode-0018")["devices"]
+    ]
+    assert listed == [("booked", ["job/channel-00018/primary/encode"])] * 3 + [("unhealthy", [])]
+
+
+def test_a_large_map_counts_its_nodes_and_that_of_one_pool_draws_them(scene):
+    counted, drawn = (
+        data(scene, "/fleet")["pools"][2]["tiers"][0],
+        data(scene, "/fleet?pool=edge")["pools"][0]["tiers"][0],
+    )
+    fills = [square["fill"] for square in drawn["squares"]]
+    assert (counted["squares"], counted["by_fill"], len(fills)) == ([], [fills.count(n) for n in range(11)], 133)
+    refused = scene.served.client.get("/ui/fleet?pool=egde").json()
+    assert refused["message"] == 'pool: expected one of batch, cloud, edge, encode, got "egde"'
+
+
+def test_the_funnel_of_a_waiting_job_comes_from_the_placer(scene):
+    stages = data(scene, f"/job/{WAITING_JOB}")["funnel"]
+    assert [(one["title"], one["left"], [reason["text"] for reason in one["reasons"]]) for one in stages] == [
+        ("In the pool", 133, []),
+        ("Open to new jobs", 132, ["is cordoned"]),
+        ("With enough room", 0, ["has 0 gpu free, 1 needed"]),
+    ]
+
+
+def test_a_funnel_has_the_order_of_the_filters_and_their_most_common_reasons():
+    refused = (Rejection("a", "mine", "no"), *(Rejection(f"n{at}", "fits", why) for at, why in enumerate("wxyzz")))
+    assert funnel(Explanation("", (("n", ""),) * 7, (), None, refused)) == (
+        Stage("In the pool", 7),
+        Stage("With enough room", 2, (Reason("z", "n3", 2), Reason("w", "n0", 1), Reason("x", "n1", 1)), 1),
+        Stage("Kept by mine", 1, (Reason("no", "a", 1),)),
+    )
+    assert set(ORDER) <= set(TITLES)
+
+
+@pytest.mark.parametrize(("kind", "name"), [("pool", "encode"), ("job", WAITING_JOB)])
+def test_a_page_has_the_words_of_why(scene, kind, name):
+    page, told = data(scene, f"/{kind}/{name}"), scene.served.get(f"{kind}s/{name}/why")
+    assert (page["sentence"], page["steps"]) == (told["sentence"], told["next"])
+    assert [[[cell["text"] for cell in row] for row in one["rows"]] for one in page["sections"]] == [
+        [[row] if isinstance(row, str) else row for row in one["rows"]] for one in told["sections"]
+    ]
+
+
+def test_a_resource_shows_its_changes_and_the_columns_of_its_kind(scene):
+    assert [field[0] for field in data(scene, scene.pages["bundle"])["changes"][0]["fields"]] == ["jobs[web].command"]
+    assert data(scene, scene.pages["note"])["facts"][0] == {"title": "Text", "text": HOSTILE}
+
+
+def test_new_output_is_news_although_it_is_not_a_revision(scene):
+    ref = Ref("job", "channel-00040.primary.encode", "default")
+
+    def write(tx: Tx) -> None:
+        nodes.put_log_tail(tx, LogTail(resources.get(tx, ref).uid, "i-1", 1, b"\x1b[1mbold\n", False, tx.now))
+
+    tag = scene.served.client.get(f"/ui/job/{ref.name}", headers=HTML).headers["etag"]
+    scene.served.store.write(write)
+    assert (
+        "<pre>bold</pre>" in scene.served.client.get(f"/ui/job/{ref.name}", headers={**HTML, "If-None-Match": tag}).text
+    )
+
+
+def test_an_answer_without_news_has_at_most_300_bytes(scene):
+    tag = scene.served.client.get("/ui/pools", headers=HTML).headers["etag"]
+    same = scene.served.client.get("/ui/pools", headers={**HTML, "If-None-Match": tag})
+    head = b"HTTP/1.1 304 Not Modified\r\n\r\n" + b"".join(b"%s: %s\r\n" % header for header in same.headers.raw)
+    assert (same.status_code, len(head) <= 300) == (304, True)
+
+
+def test_a_body_does_not_wait_until_its_headers_are_acknowledged(scene):
+    with httpx.Client() as client:
+        client.get(f"{scene.home}/static/icon.svg")
+        (ours,) = (
+            one for one in psutil.Process().net_connections() if one.raddr and one.laddr.port == scene.served.port
+        )
+        with closing(socket.fromfd(ours.fd, ours.family, ours.type)) as accepted:
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+
+
+def test_a_job_is_migrated_and_a_move_is_aborted(scene):
+    path = "/job/channel-00031.primary.encode/migrate"
+    assert 'no node "nowhere"' in act(scene, path, node="nowhere")
+    assert "is being moved" in act(scene, path, node="edge-0004", reason="noisy")
+    assert "Nothing was done" in act(scene, "/migration/0badcafe/abort")
+    assert "is being aborted" in act(scene, "/migration/0badcafe/abort", reason="later")
+    specs = {one["spec"]["job"][:13]: one["spec"] for one in scene.served.get("migrations")["items"]}
+    assert (specs["channel-00031"]["targetNodeId"], specs["channel-00020"]["abort"]) == (
+        "edge-0004",
+        {"reason": "later"},
+    )
+
+
+@pytest.mark.parametrize(
+    ("path", "there", "back"),
+    [
+        ("/job/channel-00032.primary.encode", "stop", "start"),
+        ("/node/batch-0032", "cordon", "uncordon"),
+        ("/bundle/channel-00032", "pause", "resume"),
+        ("/server", "pause", "resume"),
+    ],
+)
+def test_an_action_is_followed_by_the_offer_to_take_it_back(scene, path, there, back):
+    for done, offer in ((there, back), (back, there)):
+        page = act(scene, f"{path}/{done}", reason="a test")
+        assert [f'href="/ui{path}/{name}"' in page for name in (done, offer)] == [False, True]
+
+
+def test_a_step_is_approved(scene):
+    assert "The run goes on." in act(scene, f"{scene.pages['run']}/approve", reason="looks right")
+    assert {one["name"]: one["state"] for one in data(scene, scene.pages["run"])["steps"]}["release"] == "done"
