@@ -23,7 +23,7 @@ JOBS, NODES = 10_000, 1_000
 ROUNDS = 40
 VISITS = 5
 OPEN_PAGES = 20
-REFRESH_SECONDS = 2
+REFRESH_SECONDS = {"in use": 2, "left open": 10}
 KIB = {"jobs": (40, 5), "nodes": (40, 5), "search": (40, 5)}
 """The budgets of lists, plain and compressed."""
 OTHER_KIB = (60, 8)
@@ -76,7 +76,8 @@ def measure(nodes: int = NODES) -> Iterator[Figure]:
             for name in scene.pages:
                 yield _page(scene, reader, name)
             yield _refresh(reader)
-            yield _open_pages(scene, reader)
+            for state in REFRESH_SECONDS:
+                yield _open_pages(scene, reader, state)
         yield from _paints(scene)
 
 
@@ -108,17 +109,17 @@ def _refresh(reader: Reader) -> Figure:
     return Figure("pages no news", f"p50 {half:.1f} ms, {sent} bytes", "≤ 5 ms, 300 bytes", half <= 5 and sent <= 300)
 
 
-def _open_pages(scene: Scene, reader: Reader) -> Figure:
+def _open_pages(scene: Scene, reader: Reader, state: str) -> Figure:
     """Different pages, for the time after which each is made anew. This thread is the reader; all others serve."""
     live = [path for name, path in scene.pages.items() if name not in (*QUESTIONS, "log")]
     paths = [*live, *(f"/jobs?q={number}" for number in range(OPEN_PAGES - len(live)))]
     tags = {path: reader.get(path).tag for path in paths}
     began, before = time.monotonic(), time.process_time() - time.thread_time()
-    for number, path in enumerate(paths * (VALID_SECONDS // REFRESH_SECONDS), 1):
+    for number, path in enumerate(paths * (VALID_SECONDS // REFRESH_SECONDS[state]), 1):
         tags[path] = reader.get(path, tags[path]).tag
-        time.sleep(max(0.0, began + number * REFRESH_SECONDS / len(paths) - time.monotonic()))
+        time.sleep(max(0.0, began + number * REFRESH_SECONDS[state] / len(paths) - time.monotonic()))
     share = (time.process_time() - time.thread_time() - before) / (time.monotonic() - began)
-    return Figure(f"pages {len(paths)} open", f"{share:.1%} of a core", "≤ 2%", share <= 0.02)
+    return Figure(f"pages {len(paths)} {state}", f"{share:.1%} of a core", "≤ 2%", share <= 0.02)
 
 
 def _paints(scene: Scene) -> Iterator[Figure]:
