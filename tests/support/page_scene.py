@@ -16,7 +16,7 @@ from sqlalchemy import insert
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.resources.conditions import condition
+from rmctl.resources.conditions import condition, merge
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kind import Shape
 from rmctl.resources.kinds.drain import DrainCounts, DrainedJob
@@ -127,7 +127,8 @@ def _cloud(tx: Tx) -> None:
     put(tx, Ref("pool", "cloud"), spec, condition("Ready", True, "HasCapacity", "5 nodes"))
     for number, name in enumerate((LONG, "spot-1", "spot-2", "spot-3", "spot-4")):
         ready, where = condition("Ready", True, "Connected", "is connected"), {"pool": "cloud", "tier": "spot"}
-        put(tx, Ref("node", name), where, ready, phase="running", instance_type="g5.8xlarge", idle_since=tx.now - 300)
+        node = {**where, "provider": "aws"}
+        put(tx, Ref("node", name), node, ready, phase="running", instance_type="g5.8xlarge", idle_since=tx.now - 300)
         ledger.set_room(tx, name, "cloud", {"vcpu": (32000, 32000)})
         ordered = tx.now - (28 - 6 * number) * usage.DAY_SECONDS
         tx.write(insert(machines).values(node=name, price=2.45, ordered_at=ordered, **where))
@@ -201,6 +202,8 @@ def _run(tx: Tx) -> str:
     note = resources.create(
         tx, Ref("note", wire_of(HOSTILE), "default"), {"text": HOSTILE}, annotations={"rmctl/key": HOSTILE}
     )
+    ready = merge((), [condition("Ready", True, "Written", HOSTILE)], generation=1, now=tx.now)
+    resources.replace_status(tx, note, note.status.model_copy(update={"conditions": ready, "observed_generation": 1}))
     run = workflow_runs.begin(tx, workflow_runs.ensure(tx, note, RunRequest("first", "publish", {})).run_id, "builtin")
     assert run is not None
     for name, error in (("build", None), (HOSTILE, HOSTILE)):

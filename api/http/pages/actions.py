@@ -197,6 +197,8 @@ async def _ask_drain(request: Request, target: Target) -> Question:
     sentence = f"It takes no new jobs, and {counted(len(jobs), 'job moves', 'jobs move')} to other nodes."
     if stuck:
         sentence += f" {counted(stuck, 'job has', 'jobs have')} no other place now, and must wait here for one."
+    if target.field("spec", "provider") not in (None, "agent"):
+        sentence += " Its machine is terminated once it is empty."
     fields = (
         Field("reason", "Reason, which others see"),
         Field("timeout", "Give up after", "30 minutes,1 hour,4 hours"),

@@ -213,3 +213,7 @@ def test_an_action_is_followed_by_the_offer_to_take_it_back(scene, path, there, 
 def test_a_step_is_approved(scene):
     assert "The run goes on." in act(scene, f"{scene.pages['run']}/approve", reason="looks right")
     assert {one["name"]: one["state"] for one in data(scene, scene.pages["run"])["steps"]}["release"] == "done"
+
+
+def test_a_drain_says_first_that_a_cloud_machine_is_terminated(scene):
+    assert ["is terminated" in text(scene, f"/node/{name}/drain") for name in ("spot-1", "edge-0001")] == [True, False]
