@@ -1,4 +1,4 @@
-"""The usage of pools over time, and the cost of ordered machines by day. Days are those of UTC."""
+"""The usage of pools over time, and the cost of ordered machines by UTC day."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.api.http.pages.charts import Part, bar
+from rmctl.api.http.pages.parts.charts import Part, bar
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.store import nodes, resources

@@ -8,14 +8,14 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from rmctl.api.http.explain.why import Findings, Section, exit_cells, explain_pool, why
-from rmctl.api.http.pages.charts import WIDTH, Hour, Part, hour
-from rmctl.api.http.pages.devices import NodeDevice, list_devices
-from rmctl.api.http.pages.entries import Entry, Event, Named, Room, entry, events_of, rooms
-from rmctl.api.http.pages.funnel import Stage, funnel
 from rmctl.api.http.pages.index import Line, Lines
-from rmctl.api.http.pages.output import Cleaner
+from rmctl.api.http.pages.parts.charts import WIDTH, Hour, Part, hour
+from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
+from rmctl.api.http.pages.parts.entries import Entry, Event, Named, Room, entry, events_of, rooms
+from rmctl.api.http.pages.parts.funnel import Stage, funnel
+from rmctl.api.http.pages.parts.output import Cleaner
+from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, address, log_address, scoped
-from rmctl.api.http.pages.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.presentation import show
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.resources.records import effect_document

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.devices import Model, count_models
-from rmctl.api.http.pages.entries import Row, read_rows
 from rmctl.api.http.pages.index import Line, Lines
+from rmctl.api.http.pages.parts.devices import Model, count_models
+from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers

@@ -12,8 +12,8 @@ from urllib.parse import urlencode
 from rmctl.api.http import queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
-from rmctl.api.http.pages.entries import Named, Row, read_rows
 from rmctl.api.http.pages.index import IN_ORDER, Line, Lines
+from rmctl.api.http.pages.parts.entries import Named, Row, read_rows
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers

@@ -13,7 +13,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from rmctl.api.http import queries
 from rmctl.api.http.pages.calls import Forwarded, call
-from rmctl.api.http.pages.output import Cleaner, mark
+from rmctl.api.http.pages.parts.output import Cleaner, mark
 from rmctl.api.http.pages.render import HEADERS, HOME
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.summary import ready, sentence

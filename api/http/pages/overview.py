@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from rmctl.api.http.pages.causes import MOST_CAUSES, Cause, causes, headline
-from rmctl.api.http.pages.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
 from rmctl.api.http.pages.index import Line, Lines
+from rmctl.api.http.pages.parts.causes import MOST_CAUSES, Cause, causes, headline
+from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
+from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.pages.render import HOME
-from rmctl.api.http.pages.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.server_pause import RESUME, pause_notice
 from rmctl.api.http.summary import counted, fixed_tiers
 from rmctl.resources.kind import Kind

@@ -15,10 +15,8 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.pages import lists, logs, render
 from rmctl.api.http.pages.acting import Acting, read_target
 from rmctl.api.http.pages.actions import ACTIONS, Action, Target, offered
-from rmctl.api.http.pages.columns import find_columns
 from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
-from rmctl.api.http.pages.entries import Named
 from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import reader_of
 from rmctl.api.http.pages.frame import read_frame
@@ -26,6 +24,8 @@ from rmctl.api.http.pages.freshness import Known, stamp
 from rmctl.api.http.pages.index import Index, Lines
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import OPENED, kinds, overview, resources
+from rmctl.api.http.pages.parts.columns import find_columns
+from rmctl.api.http.pages.parts.entries import Named
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs

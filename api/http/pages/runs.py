@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.charts import WIDTH, Part
+from rmctl.api.http.pages.parts.charts import WIDTH, Part
 from rmctl.api.http.pages.render import HOME, address
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.summary import counted

@@ -8,9 +8,9 @@ import pytest
 from pydantic import Field
 
 from rmctl import Spec, Status
-from rmctl.api.http.pages.columns import MOST_COLUMNS, find_columns
 from rmctl.api.http.pages.index import Index
 from rmctl.api.http.pages.lists import listed, wanted
+from rmctl.api.http.pages.parts.columns import MOST_COLUMNS, find_columns
 from rmctl.resources.kind import Shape, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME, define

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from rmctl.api.http.pages.fleet import MOST_SQUARES
-from rmctl.api.http.pages.funnel import ORDER, TITLES, Reason, Stage, funnel
+from rmctl.api.http.pages.parts.funnel import ORDER, TITLES, Reason, Stage, funnel
 from rmctl.api.http.services import Explanation
 from rmctl.placement.filters import Rejection
 from rmctl.resources.conditions import condition

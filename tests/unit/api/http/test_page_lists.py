@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages import lists, search
-from rmctl.api.http.pages.causes import causes, headline, plural
 from rmctl.api.http.pages.index import Index
 from rmctl.api.http.pages.lists import Listed, listed, wanted
 from rmctl.api.http.pages.overview import overview
+from rmctl.api.http.pages.parts.causes import causes, headline, plural
 from rmctl.api.http.problems import Problem
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.http.pages.output import Cleaner, mark
+from rmctl.api.http.pages.parts.output import Cleaner, mark
 
 OUTPUT = "\x1b[31mred\x1b[0m caf\u00e9\r\n\x1b]0;title\x07a\tb \u202e <b>\n".encode() + b"\xff\n10%\r20%\n"
 CLEAN = "red caf\u00e9\na\tb \\u202e <b>\n\\xff\n10%\n20%\n"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.api.http.pages.charts import Claimed, Part, bar, hour
+from rmctl.api.http.pages.parts.charts import Claimed, Part, bar, hour
 
 NOW = 10_000.0
 

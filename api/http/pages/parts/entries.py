@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from rmctl.api.http.pages.charts import Bar, Claimed, bar
 from rmctl.api.http.pages.index import Line, line_of
+from rmctl.api.http.pages.parts.charts import Bar, Claimed, bar
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.presentation import add_agent_facts
 from rmctl.api.http.resources.records import event_document

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from rmctl.api.http.pages.entries import Named
+from rmctl.api.http.pages.parts.entries import Named
 from rmctl.resources.kind import Kind, Shape, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
