@@ -22,6 +22,7 @@ SUITES = (
     "placement",
     "devices",
     "client",
+    "pages",
     "start",
     "lost",
     "agents",

@@ -13,7 +13,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from rmctl.api.http import queries
 from rmctl.api.http.pages.calls import Forwarded, call
-from rmctl.api.http.pages.output import Cleaner, mark
+from rmctl.api.http.pages.parts.output import Cleaner, mark
 from rmctl.api.http.pages.render import HEADERS, HOME
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.summary import ready, sentence
@@ -56,6 +56,7 @@ class Log(NamedTuple):
     truncated: bool
     follow: str
     download: str
+    project: str
 
 
 def find(tx: Tx, ref: Ref) -> Known:
@@ -91,6 +92,7 @@ async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
         "rmctl-log-truncated" in answer.headers,
         "" if searched or attempt else f"{page}/log/text{_query({**project, 'follow': '1'})}",
         f"{page}/log/text{_query({**project, **chosen})}",
+        ref.project,
     )
 
 
