@@ -1,4 +1,4 @@
-"""Deletes old and orphaned rows, in small writes."""
+"""Records usage, and deletes old and orphaned rows in small writes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import structlog
 
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, workflow_runs
-from rmctl.store.capacity import placement_log
+from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
@@ -56,9 +56,10 @@ class Housekeeping:
             self._task.join(5.0)
 
     def run_due(self) -> None:
-        """Drop old revisions and finished moves, and once a day everything else that is too old."""
+        """Record usage, drop old revisions and finished moves, and once a day everything else that is too old."""
         if hurried := self._patience.write(retention.reschedule_after_clock_change):
             log.warning("the clock was set back", due_now=hurried)
+        self._patience.write(usage.record)
         self.compact()
         self.drop_moves()
         self.drop_runs()

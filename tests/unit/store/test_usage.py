@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from sqlalchemy import insert
 
+from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
@@ -102,3 +103,8 @@ def test_old_rows_are_dropped(books):
     books.record_at(*range(0, 101 * 24, 24))
     assert len(books.read(usage.costs_by_day, 0)) == COST_DAYS
     assert sum(room != Room() for room in books.read(usage.peaks, DAY_SECONDS, 101)["p"]) == USAGE_DAYS + 1
+
+
+def test_housekeeping_keeps_the_record(books):
+    Housekeeping(books.store, Clocked(MIDNIGHT), Retention()).run_due()
+    assert books.read(usage.peaks, 3600, 1) == {"p": [Room(8000, 0)]}
