@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from io import BytesIO
 from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 
 from rmctl.agent.jobs.masking import needles
@@ -14,10 +17,12 @@ from rmctl.agent.order import Order
 from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.output import DELETED, TIMES_SECONDS, numbers
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
 
 PART_BYTES = 1024 * 1024
 """At most so much output goes into one answer."""
 BLOCK_BYTES = 64 * 1024
+STAMP_BYTES = len("2026-01-31T10:00:00Z ")
 UNKNOWN = -1
 
 
@@ -113,6 +118,7 @@ def read(
     since: float = 0.0,
     last_lines: int | None = None,
     last_bytes: int | None = None,
+    timestamps: bool = False,
 ) -> Part:
     """Output from `position` on, or else that since a time, the last lines or bytes, or all.
 
@@ -128,24 +134,47 @@ def read(
         is_first = (number, offset) == (files[0].number, 0) and since <= files[0].began
         reached = 0 if is_first else UNKNOWN
     parts: list[bytes] = []
-    left, removed = PART_BYTES, 0
+    most = PART_BYTES // (1 + STAMP_BYTES) if timestamps else PART_BYTES  # each byte may be a line
+    left, removed = most, 0
     for file in files:
         if file.number < number:
             continue
         begin = offset if file.number == number else 0
         gap = 0 if reached == UNKNOWN else max(0, file.before + begin - reached)
-        if gap and left < PART_BYTES:
+        if gap and left < most:
             return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=False, removed=removed)
         data = _read(file, begin, left)
         cut = data.find(b"\n") + 1 if gap else 0
         removed += gap + cut
         number, offset = file.number, begin + len(data)
         reached = file.before + offset
-        parts.append(data[cut:])
+        parts.append(_stamp_lines(files, file, begin + cut, data[cut:]) if timestamps else data[cut:])
         left -= len(data)
         if not left:
             break
     return Part(b"".join(parts), f"{number}:{offset}:{reached}", at_end=bool(left), removed=removed)
+
+
+def _stamp_lines(files: list[LogFile], file: LogFile, offset: int, data: bytes) -> bytes:
+    """`data` from this offset of a file, with a time before each line that begins in it; up to a second early."""
+    if not data:
+        return data
+    marks, parts = [(0, file.began), *_times(file)], []
+    begins = _begins_line(files, file, offset)
+    for line in BytesIO(data):
+        if begins:
+            _, at = marks[bisect_right(marks, offset, key=itemgetter(0)) - 1]
+            parts.append(f"{rfc3339(float(int(at)))} ".encode())
+        parts.append(line)
+        offset, begins = offset + len(line), True
+    return b"".join(parts)
+
+
+def _begins_line(files: list[LogFile], file: LogFile, offset: int) -> bool:
+    if offset:
+        return _read(file, offset - 1, 1) == b"\n"
+    earlier = [one for one in files if one.number < file.number and one.bytes]
+    return not earlier or _begins_line(files, earlier[-1], earlier[-1].bytes)
 
 
 def _find_start(files: list[LogFile], since: float, last_lines: int | None, last_bytes: int | None) -> tuple[int, int]:

@@ -150,7 +150,7 @@ class Commands:
         mine = [file for file in files if file.instance == wanted.instance_id]
         last = {name: getattr(wanted, name) for name in ("last_lines", "last_bytes") if wanted.HasField(name)}
         try:
-            part = logs.read(mine, position=wanted.position, since=wanted.since, **last)
+            part = logs.read(mine, position=wanted.position, since=wanted.since, timestamps=wanted.timestamps, **last)
         except ValueError:
             return _result(command.effect_id, Rejected(UNSUPPORTED, f"position: {wanted.position!r} is not one"))
         result.output.MergeFrom(

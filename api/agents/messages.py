@@ -234,7 +234,7 @@ def command_to_wire(command: Command) -> wire.Command:
         case ReadOutput():
             folder = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
             wanted = wire.ReadOutput(folder=folder, instance_id=command.instance, since=command.since)
-            wanted.position = command.position
+            wanted.position, wanted.timestamps = command.position, command.timestamps
             if command.last_lines is not None:
                 wanted.last_lines = command.last_lines
             if command.last_bytes is not None:

@@ -1524,6 +1524,7 @@ class ReadOutput(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     LAST_LINES_FIELD_NUMBER: _builtins.int
     LAST_BYTES_FIELD_NUMBER: _builtins.int
+    TIMESTAMPS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Without one the answer lists the instances that have output here."""
     position: _builtins.str
@@ -1533,6 +1534,8 @@ class ReadOutput(_message.Message):
     since: _builtins.float
     last_lines: _builtins.int
     last_bytes: _builtins.int
+    timestamps: _builtins.bool
+    """Begin each line with the time at which it was written. Older agents return the lines as they are."""
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
     def __init__(
@@ -1544,10 +1547,11 @@ class ReadOutput(_message.Message):
         since: _builtins.float = ...,
         last_lines: _builtins.int | None = ...,
         last_bytes: _builtins.int | None = ...,
+        timestamps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "last_bytes", b"last_bytes", "last_lines", b"last_lines"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since", "timestamps", b"timestamps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_bytes: _TypeAlias = _typing.Literal["last_bytes"]  # noqa: Y015
     _WhichOneofArgType__last_bytes: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes"]  # noqa: Y015

@@ -184,6 +184,7 @@ class ReadOutput:
     since: float = 0.0
     last_lines: int | None = None
     last_bytes: int | None = None
+    timestamps: bool = False
     fingerprint: str = ""
 
 

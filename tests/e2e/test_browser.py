@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import tempfile
 import zlib
@@ -109,6 +110,10 @@ def test_a_log_is_followed_through_the_proxy(fleet):
         page.visit(address)
         page.click('a[href$="/log"]')
         page.until("document.querySelector('.log pre').textContent.includes('it runs')")
+        page.evaluate("document.querySelector('[name=timestamps]').click()")
+        page.click(".find button")
+        assert re.fullmatch(r"[-\d]{10}T[:\d]{8}Z it runs\n", page.text(".log pre"))
+        assert "timestamps=1" in page.evaluate("document.querySelector('.log').dataset.follow")
         assert page.complaints == []
 
 

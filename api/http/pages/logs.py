@@ -57,6 +57,7 @@ class Log(NamedTuple):
     follow: str
     download: str
     project: str
+    timestamps: bool
 
 
 def find(tx: Tx, ref: Ref) -> Known:
@@ -72,7 +73,8 @@ async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
     query = request.query_params
     attempt, searched = queries.number(query, "attempt") or 0, query.get("q", "")[:MOST_QUERY]
     chosen = {"attempt": str(attempt)} if attempt else {}
-    answer = await call(request, "GET", _path(ref), query={"tailBytes": str(SHOWN_BYTES), **chosen})
+    stamped = _stamped(query)
+    answer = await call(request, "GET", _path(ref), query={"tailBytes": str(SHOWN_BYTES), **chosen, **stamped})
     only = queries.flag(query, "only")
     found = mark(Cleaner().clean(answer.content, last=True), searched, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
@@ -90,10 +92,15 @@ async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
         found.text,
         found.matches,
         "rmctl-log-truncated" in answer.headers,
-        "" if searched or attempt else f"{page}/log/text{_query({**project, 'follow': '1'})}",
+        "" if searched or attempt else f"{page}/log/text{_query({**project, **stamped, 'follow': '1'})}",
         f"{page}/log/text{_query({**project, **chosen})}",
         ref.project,
+        bool(stamped),
     )
+
+
+def _stamped(query: Mapping[str, str]) -> dict[str, str]:
+    return {"timestamps": "1"} if queries.flag(query, "timestamps") else {}
 
 
 def _query(fields: Mapping[str, str]) -> str:
@@ -108,7 +115,9 @@ def text(request: Request, ref: Ref) -> Response:
     """The lines to come, without escape sequences, or the whole output as a file, exactly as it was written."""
     query = request.query_params
     if queries.flag(query, "follow"):
-        return Followed(request, _path(ref), {"follow": "true", "tailBytes": str(SHOWN_BYTES)}, HEADERS)
+        return Followed(
+            request, _path(ref), {"follow": "true", "tailBytes": str(SHOWN_BYTES), **_stamped(query)}, HEADERS
+        )
     name = f"{ref.name}.{query['attempt']}.log" if query.get("attempt", "").isdigit() else f"{ref.name}.log"
     headers = {**HEADERS, "Content-Disposition": f'attachment; filename="{quote(name)}"'}
     return Forwarded(request, _path(ref), {"attempt": query.get("attempt", "")}, headers)

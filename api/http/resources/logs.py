@@ -50,6 +50,8 @@ class Wanted:
     """Follow until the job has ended, and not until it is deleted."""
     gap_mark: str = ""
     """The client's own word for a gap. The number of missing bytes, 0 if unknown, and a newline follow it."""
+    timestamps: bool = False
+    """Only nodes know the times of lines: the stored end of the output has none."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,7 @@ class LogRoutes:
         ref = Ref("job", name, request.path_params.get("project", DEFAULT_PROJECT))
         wanted = read_query(request.query_params, self._now())
         known = await self._threads.read(lambda tx: _find(tx, ref, previous=wanted.attempt == "previous"))
-        order = ReadOutput("", ref.project, ref.name, known.uid, since=wanted.since)
+        order = ReadOutput("", ref.project, ref.name, known.uid, since=wanted.since, timestamps=wanted.timestamps)
         asked = known.nodes[:1] if wanted.attempt is None else known.nodes
         sources, missing = await self._output.find(order, asked)
         chosen = choose(sources, wanted.attempt, known.running)
@@ -187,7 +189,7 @@ class LogRoutes:
 
 def read_query(query: Mapping[str, str], now: float) -> Wanted:
     """`attempt`, `previous` or `all`; `sinceSeconds` or `sinceTime`; `tailLines` or `tailBytes`; `follow`, `untilEnd`;
-    `gapMark`.
+    `gapMark`; `timestamps`.
 
     Raises a 400 problem.
     """
@@ -219,6 +221,7 @@ def read_query(query: Mapping[str, str], now: float) -> Wanted:
         follow and not previous,
         until_end,
         query.get("gapMark", ""),
+        queries.flag(query, "timestamps"),
     )
 
 

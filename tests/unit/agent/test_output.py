@@ -133,6 +133,20 @@ def test_output_is_found_by_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert text(tmp_path, since=1010.5) == b"1\n2\n3\n4\n", "times are noted once a second"
 
 
+def test_a_line_has_the_time_of_its_beginning(tmp_path: Path):
+    written(tmp_path, b"one\ntwo\nth", b"ree\nfour", keep=40)
+    for file, marks in zip(logs.list_files(tmp_path / "logs"), ("0 1.5\n4 2\n", "0 3\n"), strict=True):
+        file.times.write_text(f"{file.times.read_text().splitlines()[0]}\n{marks}")
+    lines = [b"1970-01-01T00:00:0" + rest for rest in (b"1Z one\n", b"2Z two\n", b"2Z three\n", b"3Z four")]
+    assert text(tmp_path, timestamps=True) == b"".join(lines)
+    assert text(tmp_path, timestamps=True, last_bytes=6) == b"e\n" + lines[-1]
+
+
+def test_times_do_not_make_a_part_too_large(tmp_path: Path):
+    written(tmp_path, b"\n" * MIB)
+    assert len(logs.read(logs.list_files(tmp_path / "logs"), timestamps=True).data) <= logs.PART_BYTES
+
+
 def test_each_instance_has_files_of_its_own(tmp_path: Path):
     written(tmp_path, b"first", instance="u.1.1")
     written(tmp_path, b"second", instance="u.1.2")
