@@ -19,6 +19,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, people
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -89,8 +90,10 @@ def _purpose(request: Request, target: Target) -> Purpose:
 def read_target(tx: Tx, ref: Ref) -> Target:
     """Raises NotFound."""
     resource = resources.get(tx, ref)
+    owned = [child for child in resources.children(tx, resource.uid) if isinstance(child, Job)]
+    stopped = frozenset(people(job.name) for job in owned if not job.spec.active)
     if ref.kind == "node":
         jobs = {claim.owner.name for claim in ledger.list_allocations(tx, node=ref.name) if claim.owner.kind == "job"}
     else:
-        jobs = {child.name for child in resources.children(tx, resource.uid) if child.ref.kind == "job"}
-    return Target(show(tx, resource), tuple(sorted(map(people, jobs))), tx.now)
+        jobs = {job.name for job in owned}
+    return Target(show(tx, resource), tuple(sorted(map(people, jobs))), tx.now, stopped)

@@ -17,7 +17,7 @@ from rmctl.api.http.pages.render import HOME, address
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Caller
-from rmctl.api.http.summary import condition, counted
+from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import people, shown
@@ -66,6 +66,8 @@ class Target(NamedTuple):
     document: Document
     jobs: tuple[str, ...]
     now: float
+    stopped: frozenset[str] = frozenset()
+    """The jobs of a bundle that wait for `rmctl start`."""
 
     @property
     def kind(self) -> str:
@@ -127,8 +129,10 @@ async def _ask_restart(request: Request, target: Target) -> Question:
     warnings = await patch(request, target, _restarted(target), dry_run=True)
     if target.kind == "job":
         return Question("Its process is stopped and started again, maybe on another node.", (), warnings)
-    rows = _listed(target.jobs, "is stopped and started again")
-    return Question(f"{counted(len(target.jobs), 'job is', 'jobs are')} restarted.", rows, warnings)
+    active = [job for job in target.jobs if job not in target.stopped]
+    rows = _listed(active, "is stopped and started again")
+    rows += _listed(sorted(target.stopped), "is not started until somebody starts it")
+    return Question(f"{counted(len(active), 'job is', 'jobs are')} restarted.", rows, warnings)
 
 
 def _listed(jobs: Sequence[str], fate: str) -> tuple[tuple[str, str], ...]:
@@ -155,7 +159,18 @@ async def _ask_stop(request: Request, target: Target) -> Question:
 async def _stop(request: Request, target: Target, form: Form) -> str:
     once = _restarted(target)["spec"] if form.get("now") else {}
     await patch(request, target, {"spec": {"active": False, **once}})
-    return f"{target.title} is stopped. To take it back: `rmctl start {people(target.name)}`."
+    runs_on = not once and target.field("status", "phase") == "running"
+    result = "runs on until it exits, and is not started again" if runs_on else "is stopped"
+    return f"{target.title} {result}. To take it back: `rmctl start {people(target.name)}`."
+
+
+async def _ask_stop_now(request: Request, target: Target) -> Question:
+    warnings = await patch(request, target, _restarted(target), dry_run=True)
+    return Question("Its process is stopped now, and not started again until somebody starts it.", (), warnings)
+
+
+async def _stop_now(request: Request, target: Target, _form: Form) -> str:
+    return await _stop(request, target, {"now": "1"})
 
 
 async def _ask_start(request: Request, target: Target) -> Question:
@@ -320,7 +335,12 @@ def _is_abortable(target: Target) -> bool:
 
 
 def _is_active(target: Target) -> bool:
-    return target.field("spec", "active") is not False
+    active = target.field("spec", "active")
+    return target.field("spec", "startMode") != "manual" if active is None else bool(active)
+
+
+def _is_restartable(target: Target) -> bool:
+    return target.kind == "bundle" or (target.kind == "job" and _is_active(target))
 
 
 def _is_paused(target: Target) -> bool:
@@ -334,8 +354,9 @@ def _is_closed(target: Target) -> bool:
 
 
 ACTIONS: Mapping[str, Action] = {
-    "restart": Action("Restart", "operator", lambda it: it.kind in ("job", "bundle"), _ask_restart, _restart),
+    "restart": Action("Restart", "operator", _is_restartable, _ask_restart, _restart),
     "stop": Action("Stop", "operator", lambda it: it.kind == "job" and _is_active(it), _ask_stop, _stop),
+    "stop-now": Action("Stop", "operator", lambda it: runs_stopped(it.document), _ask_stop_now, _stop_now),
     "start": Action("Start", "operator", lambda it: it.kind == "job" and not _is_active(it), _ask_start, _start),
     "migrate": Action("Migrate", "operator", _is_movable, _ask_migrate, _migrate),
     "abort": Action("Abort", "operator", _is_abortable, _ask_abort, _abort),
@@ -348,7 +369,7 @@ ACTIONS: Mapping[str, Action] = {
         "Pause", "operator", lambda it: it.kind not in NOT_PAUSED and not _is_paused(it), _ask_pause, _pause
     ),
     "resume": Action("Resume", "operator", _is_paused, _ask_resume, _resume),
-    "reconcile": Action("Try again now", "operator", lambda _it: True, _ask_reconcile, _reconcile),
+    "reconcile": Action("Reconcile", "operator", lambda _it: True, _ask_reconcile, _reconcile),
     "delete": Action("Delete", "operator", lambda it: it.kind == "bundle", _ask_delete, _delete),
 }
 

@@ -247,14 +247,16 @@ def _attempts(tx: Tx, resource: Stored) -> tuple[Attempt, ...]:
     first = min(start for start, _ in begun)
     whole = max(tx.now - first, 1.0)
     page, mark, query = log_address(address("job", resource.name, resource.project)).partition("?")
-    found = []
+    found: list[Attempt] = []
     for start, one in sorted(begun, key=lambda pair: pair[0], reverse=True):
         end = tx.now if one.alive else max(one.at, start)
         width = max((end - start) / whole * WIDTH, LEAST_WIDTH)
         drawn = Part("claimed", round(min((start - first) / whole * WIDTH, WIDTH - width), 1), round(width, 1))
         failed = not one.alive and (one.code != 0 or one.signal is not None)
         ended = one.state if one.alive else exit_cells(one)[-1]
-        href = f"{page}?attempt={one.attempt}{'&' if mark else ''}{query}"
+        # A restart counts from 1 again, and a number leads to the log of the newest attempt that has it.
+        reused = any(newer.number == one.attempt for newer in found)
+        href = "" if reused else f"{page}?attempt={one.attempt}{'&' if mark else ''}{query}"
         look = "bad" if failed else "good"
         found.append(Attempt(one.attempt, href, one.node, start, format_duration(end - start), ended, look, drawn))
     return tuple(found)

@@ -10,7 +10,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.devices import Model, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
-from rmctl.api.http.pages.render import address
+from rmctl.api.http.pages.render import address, format_vcpu
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import Tiers, counted
@@ -159,7 +159,7 @@ def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
     return TierRoom(
         name,
         counted(len(nodes), "node", "nodes"),
-        f"{claimed / 1000:,.0f} of {capacity / 1000:,.0f} vCPU claimed",
+        f"{format_vcpu(claimed)} of {format_vcpu(capacity)} vCPU claimed",
         _largest(usual, view),
         _devices(nodes, view),
         f"{sum(known):,.2f} an hour" if known else "",

@@ -12,9 +12,10 @@ from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from rmctl.api.http import queries
-from rmctl.api.http.pages.calls import Forwarded, call
+from rmctl.api.http.pages.calls import Answer, Forwarded, call
 from rmctl.api.http.pages.parts.output import Cleaner, mark
 from rmctl.api.http.pages.render import HEADERS, HOME
+from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.summary import ready, sentence
 from rmctl.resources.canonical_json import Document
@@ -24,6 +25,8 @@ from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 
 SHOWN_BYTES = 128 * 1024
+SHOWN_BYTES_OF_EACH = 8 * 1024
+"""If the page shows all attempts."""
 MOST_QUERY = 200
 
 
@@ -47,7 +50,7 @@ class Log(NamedTuple):
     sentence: str
     reason: str
     attempts: tuple[Attempt, ...]
-    attempt: int
+    attempt: int | str
     query: str
     only: bool
     wrap: bool
@@ -58,23 +61,34 @@ class Log(NamedTuple):
     download: str
     project: str
     timestamps: bool
+    notice: str
 
 
 def find(tx: Tx, ref: Ref) -> Known:
     """Raises NotFound."""
     job = resources.get(tx, ref)
-    newest = sorted(nodes.list_instances(tx, uid=job.uid), key=lambda one: one.attempt, reverse=True)
-    attempts = {one.attempt: Attempt(one.attempt, f"{one.state} on {one.node}") for one in newest}
+    newest = sorted(nodes.list_instances(tx, uid=job.uid), key=lambda one: one.started_at or one.at, reverse=True)
+    attempts: dict[int, Attempt] = {}
+    for one in newest:
+        attempts.setdefault(one.attempt, Attempt(one.attempt, f"{one.state} on {one.node}"))
     return Known(to_wire(job), tuple(attempts.values()))
 
 
 async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
     """Raises a problem."""
     query = request.query_params
-    attempt, searched = queries.number(query, "attempt") or 0, query.get("q", "")[:MOST_QUERY]
+    attempt = "all" if query.get("attempt") == "all" else queries.number(query, "attempt") or 0
+    searched = query.get("q", "")[:MOST_QUERY]
     chosen = {"attempt": str(attempt)} if attempt else {}
     stamped = _stamped(query)
-    answer = await call(request, "GET", _path(ref), query={"tailBytes": str(SHOWN_BYTES), **chosen, **stamped})
+    size = SHOWN_BYTES_OF_EACH if attempt == "all" else SHOWN_BYTES
+    try:
+        answer = await call(request, "GET", _path(ref), query={"tailBytes": str(size), **_selected(chosen), **stamped})
+        notice = _notice(answer.headers)
+    except Problem as problem:
+        if problem.code != 404 or all(one.number != attempt for one in known.attempts):
+            raise
+        answer, notice = Answer({}, b"", None), f"There is no output of attempt {attempt}."
     only = queries.flag(query, "only")
     found = mark(Cleaner().clean(answer.content, last=True), searched, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
@@ -96,7 +110,22 @@ async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
         f"{page}/log/text{_query({**project, **chosen})}",
         ref.project,
         bool(stamped),
+        notice,
     )
+
+
+def _notice(headers: Mapping[str, str]) -> str:
+    """Why the output is not all that was asked for; empty if it is."""
+    if silent := headers.get("rmctl-log-stored"):
+        return f"No answer from {silent}. These are the last lines that the server has, of the newest attempt."
+    if silent := headers.get("rmctl-log-missing"):
+        return f"No answer from {silent}. The output there is missing."
+    return ""
+
+
+def _selected(query: Mapping[str, str]) -> dict[str, str]:
+    """The attempt in the address of a page, as the API takes it."""
+    return {"all": "1"} if query.get("attempt") == "all" else {"attempt": query.get("attempt", "")}
 
 
 def _stamped(query: Mapping[str, str]) -> dict[str, str]:
@@ -120,7 +149,7 @@ def text(request: Request, ref: Ref) -> Response:
         )
     name = f"{ref.name}.{query['attempt']}.log" if query.get("attempt", "").isdigit() else f"{ref.name}.log"
     headers = {**HEADERS, "Content-Disposition": f'attachment; filename="{quote(name)}"'}
-    return Forwarded(request, _path(ref), {"attempt": query.get("attempt", "")}, headers)
+    return Forwarded(request, _path(ref), _selected(query), headers)
 
 
 class Followed(Forwarded):

@@ -9,7 +9,7 @@ from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.causes import MOST_CAUSES, Cause, causes, headline
 from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
 from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
-from rmctl.api.http.pages.render import HOME
+from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.server_pause import RESUME, pause_notice
 from rmctl.api.http.summary import counted, fixed_tiers
 from rmctl.resources.kind import Kind
@@ -145,7 +145,12 @@ def _figures(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> 
     found = [
         Figure("Jobs running", f"{running:,}", f"of {wanted:,} wanted", f"{HOME}/jobs?state=Running"),
         Figure("Nodes connected", f"{connected:,}", f"of {len(nodes):,}", f"{HOME}/fleet"),
-        Figure("vCPU claimed", _percent(claimed, capacity), f"{_vcpu(claimed)} of {_vcpu(capacity)}", f"{HOME}/fleet"),
+        Figure(
+            "vCPU claimed",
+            _percent(claimed, capacity),
+            f"{format_vcpu(claimed)} of {format_vcpu(capacity)}",
+            f"{HOME}/fleet",
+        ),
         Figure("Moving now", f"{moving:,}", counted(drains, "node draining", "nodes draining"), f"{HOME}/moves"),
     ]
     if prices:
@@ -159,10 +164,6 @@ def _percent(part: int, whole: int) -> str:
     return f"{part * 100 // whole}%" if whole else "–"
 
 
-def _vcpu(milli: int) -> str:
-    return f"{milli // 1000:,}"
-
-
 def _pool_rooms(lines: Lines, pools: Rooms, trends: Mapping[str, Trend]) -> tuple[PoolRoom, ...]:
     nodes: dict[str, int] = {}
     for node in lines.of("node"):
@@ -172,7 +173,9 @@ def _pool_rooms(lines: Lines, pools: Rooms, trends: Mapping[str, Trend]) -> tupl
         room = pools.get(pool, {}).get("vcpu", fleet_rooms.Room())
         percent = room.claimed * 100 // room.capacity if room.capacity else 0
         found.append(
-            PoolRoom(pool, nodes.get(pool, 0), percent, _vcpu(room.claimed), _vcpu(room.free), trends.get(pool))
+            PoolRoom(
+                pool, nodes.get(pool, 0), percent, format_vcpu(room.claimed), format_vcpu(room.free), trends.get(pool)
+            )
         )
     return tuple(found)
 

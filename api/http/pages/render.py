@@ -144,6 +144,11 @@ def visible(value: Any) -> Any:
     return type(value)(escaped) if escaped != value else value
 
 
+def format_vcpu(milli: int) -> str:
+    """Exact, so that claimed and free add up to the capacity."""
+    return f"{milli / 1000:,.3f}".rstrip("0").removesuffix(".")
+
+
 def pretty(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, indent=2)
 

@@ -29,6 +29,7 @@ from rmctl.api.http.pages.parts.entries import Named
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
+from rmctl.api.http.pages.search import BadSearch
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import ServerInfo, Services
@@ -283,7 +284,8 @@ def refused(request: Request, problem: Problem, server: ServerInfo) -> Response:
     """The error as a page or as JSON, as the request prefers."""
     if wants_json(request):
         return messages.error_response(problem)
-    words = {"code": problem.code, "message": problem.message, "hint": problem.hint}
+    words: dict[str, Any] = {"code": problem.code, "message": problem.message, "hint": problem.hint}
+    words["search"] = dict(request.query_params) if isinstance(problem, BadSearch) else None
     return render.response(render.render("refused", server=server, is_live=False, **words), {}, problem.code)
 
 

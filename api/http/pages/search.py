@@ -8,7 +8,7 @@ from operator import eq, gt, lt
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.index import Line
-from rmctl.api.http.problems import bad_request
+from rmctl.api.http.problems import Problem
 
 TERM = re.compile(r'(-?)(?:([A-Za-z]+)([:<>=]))?("[^"]*"?|\S*)')
 MAX_SEARCH = 500
@@ -30,10 +30,17 @@ EXACT = ("node", "pool", "project", "state")
 FIELDS = "name: node: pool: project: state: why: label: is:problem restarts> minutes>"
 
 
+class BadSearch(Problem):
+    """A search that is not understood."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(400, "BadRequest", f"search: {why}")
+
+
 def parse(text: str) -> list[Test]:
-    """A test for each term; a line must pass all. Raises a 400 problem that names the fields."""
+    """A test for each term; a line must pass all. Raises BadSearch."""
     if len(text) > MAX_SEARCH:
-        raise bad_request(f"search: at most {MAX_SEARCH} characters")
+        raise BadSearch(f"at most {MAX_SEARCH} characters")
     return [_negated(_term(*found[1:])) if found[0] else _term(*found[1:]) for found in _terms(text)]
 
 
@@ -51,7 +58,7 @@ def _negated(test: Test) -> Test:
 def _term(field: str, sign: str, value: str) -> Test:
     wanted = value.lower()
     if not field:
-        return lambda line, _now: wanted in line.name.lower()
+        return _name(wanted)
     if field in NUMBERS:
         return _number(field, sign, value)
     if sign == ":" and field in TEXTS:
@@ -64,12 +71,24 @@ def _term(field: str, sign: str, value: str) -> Test:
         return lambda line, _now: key in line.labels and (not has_value or line.labels[key] == label)
     if (field, sign, wanted) == ("is", ":", "problem"):
         return lambda line, now: line.is_problem(now)
-    raise bad_request(f'search: "{printable(field + sign + value)}" is not known; the fields are {FIELDS}')
+    raise BadSearch(f'"{printable(field + sign + value)}" is not known; the fields are {FIELDS}')
+
+
+def _name(wanted: str) -> Test:
+    """A part of a name, also as commands take it: after its kind, or a job without its role."""
+    if "/" not in wanted:
+        return lambda line, _now: wanted in line.name.lower()
+
+    def matches(line: Line, _now: float) -> bool:
+        name, part = line.name.lower(), wanted.removeprefix(f"{line.kind}/")
+        return part in name or (line.kind == "job" and part in "/".join(name.split("/")[::2]))
+
+    return matches
 
 
 def _number(field: str, sign: str, value: str) -> Test:
     compare = {">": gt, "<": lt}.get(sign, eq)
     if not value.isascii() or not value.isdigit() or len(value) > 15:
-        raise bad_request(f'search: {field}{sign} needs a whole number, got "{printable(value)}"')
+        raise BadSearch(f'{field}{sign} needs a whole number, got "{printable(value)}"')
     read, number = NUMBERS[field], int(value)
     return lambda line, now: bool(compare(read(line, now), number))

@@ -86,7 +86,7 @@ def _oldest(group: Iterable[Line]) -> float:
 
 def _cause(group: Sequence[Line], now: float) -> Cause:
     first = min(group, key=lambda line: (line.project, line.name))
-    clause, _, detail = first.message.partition(": ")
+    clause, detail = _split(first.message)
     members = sorted(group, key=lambda line: (line.project, line.name))[:NAMED]
     clause = clause.rstrip(".") or f"is not ready ({first.reason})"
     joint = " " if clause.partition(" ")[0].rstrip(",") in VERBS else ": "
@@ -105,6 +105,15 @@ def _cause(group: Sequence[Line], now: float) -> Cause:
         scoped(shlex.join(["rmctl", "why", f"{first.kind}/{first.name}"]), first.project),
         hashlib.sha256(repr(_key(first)).encode()).hexdigest()[:12],
     )
+
+
+def _split(message: str) -> tuple[str, str]:
+    """At the first colon, or before the bracket that encloses it."""
+    clause, colon, detail = message.partition(": ")
+    before, bracket, inside = clause.rpartition(" (")
+    if bracket and ")" not in inside:
+        return before, f"({inside}{colon}{detail}"
+    return clause, detail
 
 
 def _rows(group: Sequence[Line]) -> str:

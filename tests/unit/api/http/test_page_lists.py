@@ -61,6 +61,9 @@ def test_odd_rows_come_first_and_the_rest_by_name(fleet):
     [
         ("channel-0001", 10),
         ("CHANNEL-0001 -00013", 9),
+        ("job/channel-00013/primary/encode", 1),
+        ("channel-00013/encode", 1),
+        ("job", 0),
         ("node:edge-0001", 33),
         ("pool:encode state:running", 3328),
         ('why:"whole GPU"', 14),
