@@ -14,12 +14,13 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.resources.wire import API_VERSION, owner_reference, status_document
-from rmctl.store import labels, resource_rows
+from rmctl.store import resource_rows
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import read_rows, verified
+from rmctl.store.specs import labels
 
 _by_ref = prepared(
     select(table).where(

@@ -15,7 +15,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Kept, Status
-from rmctl.store import changes, events, labels, queue, resource_rows, write_hooks
+from rmctl.store import changes, events, queue, resource_rows, write_hooks
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import resources as table
@@ -33,7 +33,7 @@ from rmctl.store.resource_rows import (
     row_of,
     with_texts,
 )
-from rmctl.store.specs import generations
+from rmctl.store.specs import generations, labels
 
 _by_ref = prepared(
     select(table).where(

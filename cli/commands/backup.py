@@ -65,10 +65,10 @@ def _check_store(url: str | None) -> None:
 
 def _copy(url: str, made: Path) -> dict[str, str | int]:
     """Like `_download`, from the database itself."""
+    from rmctl.store.cluster.postgres.engine import open_engine
+    from rmctl.store.cluster.postgres.store import refusing
     from rmctl.store.errors import StoreError
     from rmctl.store.maintenance import backups
-    from rmctl.store.postgres.engine import open_engine
-    from rmctl.store.postgres.store import refusing
 
     made.unlink(missing_ok=True)
     try:
@@ -139,8 +139,8 @@ def restore(
         if verify_only:
             verified, aside = backups.verify(file), None
         elif store is not None:
-            from rmctl.store.postgres import restore as postgres
-            from rmctl.store.postgres.engine import describe
+            from rmctl.store.cluster.postgres import restore as postgres
+            from rmctl.store.cluster.postgres.engine import describe
 
             done = postgres.restore(file, store, folder, by=_user(), now=session.now(), replace=replace)
             verified, aside, target = done.verified, done.aside, describe(store)

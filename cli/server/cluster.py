@@ -17,11 +17,11 @@ from rmctl.controllers.providers.agents import Connections
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.version import VERSION
-from rmctl.store.auth.sealed_secrets import SealedSecrets
 from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.postgres.store import PostgresStore
+from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import OutOfStep
-from rmctl.store.postgres.store import PostgresStore
 
 
 class DatabaseTime(Threads):

@@ -334,7 +334,7 @@ def _secret_files(store: Store, folder: Path) -> SecretFiles:
     with store.read() as tx:
         sealed = any_sealed(tx)
     if sealed:
-        from rmctl.store.auth.sealed_secrets import SealedSecrets
+        from rmctl.store.cluster.sealed_secrets import SealedSecrets
 
         SealedSecrets(store, folder, Threads().token).move_to_files()
     return SecretFiles(folder, Threads().token)

@@ -17,11 +17,11 @@ import psutil
 import psycopg
 
 from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.postgres import schema
+from rmctl.store.cluster.postgres.engine import open_engine
+from rmctl.store.cluster.postgres.store import PostgresStore
 from rmctl.store.db.schema import Schema
 from rmctl.store.environment import Environment
-from rmctl.store.postgres import schema
-from rmctl.store.postgres.engine import open_engine
-from rmctl.store.postgres.store import PostgresStore
 
 USER = "nobody" if os.geteuid() == 0 else None
 """PostgreSQL refuses to run as root."""

@@ -18,6 +18,8 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.store import changes, events, resources
 from rmctl.store.cluster import servers
+from rmctl.store.cluster.postgres.engine import open_engine
+from rmctl.store.cluster.postgres.restore import restore
 from rmctl.store.db import meta
 from rmctl.store.db.schema import Schema
 from rmctl.store.db.statements import Statement
@@ -25,8 +27,6 @@ from rmctl.store.db.tables import metadata
 from rmctl.store.errors import Newer, Refused
 from rmctl.store.maintenance import backups
 from rmctl.store.maintenance import restore as files
-from rmctl.store.postgres.engine import open_engine
-from rmctl.store.postgres.restore import restore
 from rmctl.store.store import Store
 from tests.architecture.tree import ROOT
 from tests.support import postgres

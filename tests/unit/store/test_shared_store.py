@@ -17,16 +17,16 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.effect import Applied, Effect
 from rmctl.store import effects, nodes, queue, resources, workflow_runs
-from rmctl.store.auth.sealed_secrets import SealedSecrets
 from rmctl.store.cluster import servers, streams
 from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.postgres.connection import PostgresConnection
+from rmctl.store.cluster.postgres.engine import LOCK
+from rmctl.store.cluster.postgres.store import PostgresStore
+from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.db import meta
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.errors import ClaimLost, Failed, OutOfStep, Refused, StreamMoved
 from rmctl.store.notifications import ResourceWritten, RunDue
-from rmctl.store.postgres.connection import PostgresConnection
-from rmctl.store.postgres.engine import LOCK
-from rmctl.store.postgres.store import PostgresStore
 from rmctl.store.store import notes_of
 from tests.support import postgres
 from tests.support.builders import a_pool

@@ -13,6 +13,9 @@ from sqlalchemy.exc import DBAPIError
 
 from rmctl.store.cluster import commits
 from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.postgres import schema
+from rmctl.store.cluster.postgres.connection import CHANNEL, PostgresConnection
+from rmctl.store.cluster.postgres.engine import connect, describe, open_engine
 from rmctl.store.cluster.store import POLL_SECONDS, SharedStore
 from rmctl.store.db.engine import DATABASE
 from rmctl.store.db.lock import FolderLock, lock_folder
@@ -20,9 +23,6 @@ from rmctl.store.db.schema import Schema, ensure_store_id
 from rmctl.store.db.transaction import Tx, describe_error, translate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused
-from rmctl.store.postgres import schema
-from rmctl.store.postgres.connection import CHANNEL, PostgresConnection
-from rmctl.store.postgres.engine import connect, describe, open_engine
 
 ERRORS = (DBAPIError, psycopg.Error)
 IDLE_READERS = 8

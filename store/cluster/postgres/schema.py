@@ -5,11 +5,11 @@ from __future__ import annotations
 from alembic.migration import MigrationContext
 from sqlalchemy import Connection, extract, func, inspect, select
 
+from rmctl.store.cluster.postgres.dialect import FUNCTIONS
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.schema import Schema
 from rmctl.store.db.tables import metadata, servers
 from rmctl.store.errors import Newer, Refused
-from rmctl.store.postgres.dialect import FUNCTIONS
 
 OLDEST_VERSION = 14
 

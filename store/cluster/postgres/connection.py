@@ -11,8 +11,8 @@ from psycopg.errors import LockNotAvailable
 from sqlalchemy import Engine
 
 from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.postgres.engine import LOCK, SNAPSHOT, WRITE
 from rmctl.store.cluster.writer import SharedConnection
-from rmctl.store.postgres.engine import LOCK, SNAPSHOT, WRITE
 
 log = structlog.get_logger("rmctl.store")
 CHANNEL = "rmctl"

@@ -37,7 +37,7 @@ SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('sync
 """
 """Plans that are made while a table is empty must still use its index once it has grown."""
 
-registry.register("postgresql.rmctl", "rmctl.store.postgres.dialect", "Dialect")
+registry.register("postgresql.rmctl", "rmctl.store.cluster.postgres.dialect", "Dialect")
 
 
 class Cursor(psycopg.Cursor[Any]):

@@ -9,6 +9,9 @@ from tempfile import TemporaryDirectory
 from sqlalchemy import Connection, func, select
 
 from rmctl.resources.records.workflow_run import ACTIVE
+from rmctl.store.cluster.postgres import schema
+from rmctl.store.cluster.postgres.engine import describe, open_engine
+from rmctl.store.cluster.postgres.store import refusing
 from rmctl.store.db import engine as sqlite
 from rmctl.store.db.lock import lock_folder
 from rmctl.store.db.schema import Schema, find_store_id
@@ -17,9 +20,6 @@ from rmctl.store.db.transfer import replace_rows
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups
 from rmctl.store.maintenance import restore as files
-from rmctl.store.postgres import schema
-from rmctl.store.postgres.engine import describe, open_engine
-from rmctl.store.postgres.store import refusing
 
 
 def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace: bool = False) -> files.Restored:
