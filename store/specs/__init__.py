@@ -1,1 +1,1 @@
-"""The specs of resources: the owners of their fields, and earlier ones."""
+"""The parts of resources that callers write: labels, the owners of fields, and earlier specs."""
