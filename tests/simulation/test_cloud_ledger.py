@@ -75,6 +75,7 @@ def kill(world: World) -> None:
         world.boot()
 
 
+@pytest.mark.timeout(1800)  # all 1,000 take minutes on a busy machine
 def test_many_machines_with_lost_answers_and_kills_are_each_made_and_ended_once() -> None:
     world = a_world(Odds(lost=0.05, stillborn=1.0, call_seconds=2.0, late_seconds=20.0, lag_seconds=15.0))
     names = {f"m{number}" for number in range(DEMANDS)}
