@@ -74,6 +74,8 @@ class Hello:
     kept: tuple[JobFolder, ...] = ()
     orphans: frozenset[str] = frozenset()
     """Ids of instances that run on the machine without a folder of this agent; some may belong to other nodes."""
+    uptime: float = 0.0
+    """Seconds since the machine booted; 0 from an older agent."""
 
 
 def parse_message(data: bytes) -> wire.Up:
@@ -118,6 +120,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             report_seq=message.report_seq,
             kept=tuple(JobFolder(kept.project, kept.job, kept.job_uid) for kept in message.kept[:MAX_INSTANCES]),
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
+            uptime=message.uptime_ms / 1000,
         )
     except ValueError as error:
         raise Malformed(f"hello.{error}") from error
@@ -231,7 +234,7 @@ def command_to_wire(command: Command) -> wire.Command:
         case ReadOutput():
             folder = wire.JobFolder(project=command.project, job=command.job, job_uid=command.job_uid)
             wanted = wire.ReadOutput(folder=folder, instance_id=command.instance, since=command.since)
-            wanted.position = command.position
+            wanted.position, wanted.timestamps = command.position, command.timestamps
             if command.last_lines is not None:
                 wanted.last_lines = command.last_lines
             if command.last_bytes is not None:
@@ -294,6 +297,7 @@ def _container(command: StartJob) -> wire.Container:
     return wire.Container(
         network=given.network or "",
         user=given.user or "",
+        entrypoint=given.entrypoint or (),
         volumes=given.volumes,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         login=command.login,

@@ -141,6 +141,7 @@ class Hello(_message.Message):
     REPORT_SEQ_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     ORPHANS_FIELD_NUMBER: _builtins.int
+    UPTIME_MS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     credential: _builtins.str
     """The node's own secret. Together with a join token it is the one to register: the agent creates and keeps it before it
@@ -152,6 +153,8 @@ class Hello(_message.Message):
     agent_version: _builtins.str
     report_seq: _builtins.int
     """Every report up to this number is in `instances`; the next one has the number after it."""
+    uptime_ms: _builtins.int
+    """Since the machine booted. It orders the Hellos that several servers have got."""
     @_builtins.property
     def inventory(self) -> Global___Inventory: ...
     @_builtins.property
@@ -182,10 +185,11 @@ class Hello(_message.Message):
         report_seq: _builtins.int = ...,
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
         orphans: _abc.Iterable[_builtins.str] | None = ...,
+        uptime_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["inventory", b"inventory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1376,6 +1380,7 @@ class Container(_message.Message):
     LOGIN_FIELD_NUMBER: _builtins.int
     ALWAYS_PULL_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
+    ENTRYPOINT_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host; empty leaves it to the engine."""
     user: _builtins.str
@@ -1388,11 +1393,17 @@ class Container(_message.Message):
     """The version of the image that earlier instances of this run had. If no registry has it any more, the tag counts."""
     @_builtins.property
     def volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By path inside of the container: the name of a volume, or the absolute path of a folder that the agent shares."""
+        """By path inside of the container: the name of a volume, or the absolute path of a folder that the agent shares.
+        A folder that ends in `:ro` is read-only.
+        """
 
     @_builtins.property
     def inner_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """By the entry of `ports`: the number inside of the container, if it is another one."""
+
+    @_builtins.property
+    def entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Replaces the entry point of the image, and with it the command of the image."""
 
     def __init__(
         self,
@@ -1404,10 +1415,11 @@ class Container(_message.Message):
         login: _builtins.str = ...,
         always_pull: _builtins.bool = ...,
         image_digest: _builtins.str = ...,
+        entrypoint: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "network", b"network", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "entrypoint", b"entrypoint", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "login", b"login", "network", b"network", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1512,6 +1524,7 @@ class ReadOutput(_message.Message):
     SINCE_FIELD_NUMBER: _builtins.int
     LAST_LINES_FIELD_NUMBER: _builtins.int
     LAST_BYTES_FIELD_NUMBER: _builtins.int
+    TIMESTAMPS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     """Without one the answer lists the instances that have output here."""
     position: _builtins.str
@@ -1521,6 +1534,8 @@ class ReadOutput(_message.Message):
     since: _builtins.float
     last_lines: _builtins.int
     last_bytes: _builtins.int
+    timestamps: _builtins.bool
+    """Begin each line with the time at which it was written. Older agents return the lines as they are."""
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
     def __init__(
@@ -1532,10 +1547,11 @@ class ReadOutput(_message.Message):
         since: _builtins.float = ...,
         last_lines: _builtins.int | None = ...,
         last_bytes: _builtins.int | None = ...,
+        timestamps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "last_bytes", b"last_bytes", "last_lines", b"last_lines"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes", "_last_lines", b"_last_lines", "folder", b"folder", "instance_id", b"instance_id", "last_bytes", b"last_bytes", "last_lines", b"last_lines", "position", b"position", "since", b"since", "timestamps", b"timestamps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_bytes: _TypeAlias = _typing.Literal["last_bytes"]  # noqa: Y015
     _WhichOneofArgType__last_bytes: _TypeAlias = _typing.Literal["_last_bytes", b"_last_bytes"]  # noqa: Y015

@@ -6,6 +6,7 @@ import base64
 import io
 import json
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -78,14 +79,20 @@ class Site:
         busybox = Path("/bin/busybox").read_bytes()
         self._push(reference, {"bin/busybox": busybox, "bin/sh": busybox, "version": version.encode()})
 
-    def _push(self, reference: str, files: Mapping[str, bytes]) -> None:
+    def push_scripts(self, reference: str, scripts: Mapping[str, str]) -> None:
+        """Make an image that has these shell scripts as programs. Its command is `main`."""
+        files = {f"bin/{name}": f"#!/bin/sh\n{text}\n".encode() for name, text in scripts.items()}
+        files |= dict.fromkeys(("bin/busybox", "bin/sh"), Path("/bin/busybox").read_bytes())
+        self._push(reference, files, "--change", 'CMD ["main"]')
+
+    def _push(self, reference: str, files: Mapping[str, bytes], *flags: str) -> None:
         layer = io.BytesIO()
         with tarfile.open(fileobj=layer, mode="w") as tar:
             for name, content in files.items():
                 entry = tarfile.TarInfo(name)
                 entry.size, entry.mode = len(content), 0o755
                 tar.addfile(entry, io.BytesIO(content))
-        self.podman("import", "-", reference, stdin=layer.getvalue())
+        self.podman("import", *flags, "-", reference, stdin=layer.getvalue())
         self.podman("push", "--creds", f"{USER}:{PASSWORD}", reference)
         self.podman("rmi", reference)
 
@@ -145,11 +152,19 @@ def an_engine(folder: Path) -> Iterator[Site]:
 
 
 @contextmanager
-def running_engine(site: Site, path: Path, *, apart: bool = False) -> Iterator[subprocess.Popen[bytes]]:
-    """An engine with the images of the site. Yields its process. `apart` gives it network interfaces of its own."""
+def running_engine(
+    site: Site, path: Path, *, apart: bool = False, devices: Path | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    """An engine with the images of the site. Yields its process. `apart` gives it network interfaces of its own.
+
+    `devices` is a file of the Container Device Interface, which no other engine sees.
+    """
     line = ["podman", "system", "service", "--time", "0", f"unix://{path}"]
+    if devices is not None:
+        mount = f"mount -t tmpfs tmpfs /run && mkdir /run/cdi /run/lock && cp {devices} /run/cdi"
+        line = ["unshare", "--mount", "sh", "-c", f"{mount} && exec {shlex.join(line)}"]
     if apart:
-        line = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {' '.join(line)}"]
+        line = ["unshare", "--net", "sh", "-c", f"busybox ip link set lo up && exec {shlex.join(line)}"]
     with _running(line, site.environment, site.folder / "engine.log") as process:
         _wait_for(process, lambda: _list_images(path), Unreachable)
         yield process
