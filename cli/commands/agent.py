@@ -64,9 +64,7 @@ def agent(
     share: Annotated[
         list[str] | None, typer.Option(metavar="DIR", help="folder of this machine that containers may use; repeatable")
     ] = None,
-    log_space: Annotated[
-        int, typer.Option(min=1, metavar="MIB", help="disk space for the output of all jobs [default: 2048]")
-    ] = 2048,
+    log_space: Annotated[int, typer.Option(min=1, metavar="MIB", help="disk space for the output of all jobs")] = 2048,
 ) -> int:
     """Run the agent of a node, which starts and supervises its jobs.
 

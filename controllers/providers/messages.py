@@ -158,7 +158,7 @@ def _connect(parts: SplitResult, port: int) -> http.client.HTTPConnection:
     assert parts.hostname is not None
     addresses = [str(found[4][0]) for found in socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)]
     for address in addresses:
-        _check_address(address, encrypted=parts.scheme == "https")
+        check_address(address, encrypted=parts.scheme == "https")
     plain = connect_to_first(addresses, port)
     plain.settimeout(TIMEOUT_SECONDS)
     if parts.scheme == "http":
@@ -182,7 +182,7 @@ def connect_to_first(addresses: Sequence[str], port: int) -> socket.socket:
     return socket.create_connection((addresses[-1], port), TIMEOUT_SECONDS / len(addresses))
 
 
-def _check_address(text: str, *, encrypted: bool) -> None:
+def check_address(text: str, *, encrypted: bool) -> None:
     """Raises Undelivered. Link-local addresses belong to metadata services; only loopback may do without TLS."""
     address = ipaddress.ip_address(text.partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None) or address

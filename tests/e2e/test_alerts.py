@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from aiosmtpd.controller import Controller
 
-from rmctl.controllers.providers.messages import connect_to_first
+from rmctl.controllers.providers.messages import Undelivered, check_address, connect_to_first
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.web_hook import a_hook
 
@@ -121,8 +121,7 @@ def test_a_message_that_cannot_be_delivered_says_why(site: tuple[Fleet, Inbox]) 
     [
         ("ftp://127.0.0.1/", "is not an https URL"),
         ("http://127.0.0.1:port/", "is not an https URL"),
-        ("http://192.0.2.1/", "needs an https URL"),
-        ("https://[fe80::1]/", "may not lead to fe80::1"),
+        ("https://0.0.0.0:9/", "may not lead to 0.0.0.0"),
     ],
 )
 def test_a_web_hook_that_leads_elsewhere_is_not_called(site: tuple[Fleet, Inbox], url: str, reason: str) -> None:
@@ -132,6 +131,16 @@ def test_a_web_hook_that_leads_elsewhere_is_not_called(site: tuple[Fleet, Inbox]
     assert fleet.rmctl("wait", "alert/odd", "--for=jsonpath={.status.conditions[0].reason}=Undeliverable").code == 0
     assert reason in fleet.rmctl("why", "alert/odd").out
     assert fleet.rmctl("delete", "alert/odd").code == 0
+
+
+@pytest.mark.parametrize(
+    ("address", "encrypted", "reason"),
+    [("192.0.2.1", False, "needs an https URL"), ("fe80::1", True, "may not lead to")],
+)
+def test_addresses_of_other_machines_are_checked(address: str, encrypted: bool, reason: str) -> None:
+    """Without a server, which would call them if the check were broken."""
+    with pytest.raises(Undelivered, match=reason):
+        check_address(address, encrypted=encrypted)
 
 
 def test_a_web_hook_is_called_at_the_next_address_if_one_refuses() -> None:
