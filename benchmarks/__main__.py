@@ -23,7 +23,7 @@ SUITES = (
     "start",
     "lost",
     "agents",
-    "one_process",
+    "one_thread",
     "whole",
 )
 

@@ -9,6 +9,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.figures import Figure
+from benchmarks.served import document
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant
 from tests.support.builders import a_bundle, a_job_entry
@@ -20,7 +21,7 @@ NODES, BUNDLES, JOBS = 10, 10, 10
 VCPU, SHARE = 11.0, 0.1
 """All jobs fit on one node, and the placer fills the fullest node first."""
 ROUNDS = 3
-GOAL_SECONDS = 2.0
+GOAL_SECONDS = 1.0
 DISCONNECT = {"silentSeconds": 3, "lostSeconds": 5}
 
 
@@ -58,9 +59,9 @@ async def _round() -> float:
 
 def _apply(fleet: Fleet) -> None:
     tiers = [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]
-    items: list[Document] = [_document("pool", "default", {"tiers": tiers, "disconnect": DISCONNECT})]
+    items: list[Document] = [document("pool", "default", {"tiers": tiers, "disconnect": DISCONNECT})]
     entries = [a_job_entry(f"j{number}", requirements={"requiredCapacity": SHARE}) for number in range(JOBS)]
-    items += [_document("bundle", f"b{number}", a_bundle(*entries, pool="default")) for number in range(BUNDLES)]
+    items += [document("bundle", f"b{number}", a_bundle(*entries, pool="default")) for number in range(BUNDLES)]
     ran = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({"kind": "List", "items": items}))
     assert ran.code == 0, ran.err
     _ready(fleet)
@@ -71,10 +72,6 @@ def _ready(fleet: Fleet) -> None:
     for number in range(BUNDLES):
         ran = fleet.rmctl("wait", f"bundle/b{number}", "--for=Ready", "--timeout=120s")
         assert ran.code == 0, ran.err
-
-
-def _document(kind: str, name: str, spec: Document) -> Document:
-    return {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
 def _jobs(fleet: Fleet) -> list[dict[str, Any]]:

@@ -1,105 +1,70 @@
-"""The whole way of a job: from `rmctl apply` to running, with a real server and agents that answer at once.
+"""A whole server, from `rmctl apply` to running jobs, beside the SQL floor of the same run.
 
-`RM_BENCH_NODES` is the number of nodes, 100 by default; `whole=JOBS` sets the number of bundles with one job each.
+`whole=JOBS` sets the jobs of a burst, 1,000 by default. All fleets grow and shrink with it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import sqlite3
-import time
 from collections.abc import Iterator
-from contextlib import closing
-from pathlib import Path
-from typing import NamedTuple
+from statistics import median
 
-import psutil
-
+from benchmarks import lost, one_thread
 from benchmarks.figures import Figure
-from rmctl.resources.canonical_json import Document
-from tests.support.builders import a_bundle, a_job_entry
-from tests.support.fake_agents import prepare_folder
-from tests.support.fake_workers import Workers
-from tests.support.fleet import Fleet, a_fleet
+from benchmarks.floor import Floor, measure_floor
+from benchmarks.served import Burst, served
+from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 
-NODES = int(os.environ.get("RM_BENCH_NODES", "100"))
-VCPU = float(os.environ.get("RM_BENCH_VCPU", "8"))
-SHARE = 0.1
-LONGEST_SECONDS = 600.0
-SETTLE_SECONDS = 3.0
-LOOK_SECONDS = 0.05
-
-
-class Way(NamedTuple):
-    """Seconds since `apply` began, and the processor time that the server used until all jobs ran."""
-
-    stored: float
-    placed: float
-    running: float
-    busy: float
+ROUNDS = 3
+SMALL_VCPU, VCPU = 1.2, 6.0
+"""Nodes with room for 10 jobs, and for some 60."""
+GROWTH = 10
 
 
 def measure(jobs: int = 1000) -> Iterator[Figure]:
-    way = asyncio.run(_way(jobs))
-    each = way.busy / jobs * 1000
-    yield Figure("apply", f"{jobs} bundles stored in {way.stored:.2f} s", "", None)
-    yield Figure("created → placed", f"{jobs / way.placed:.0f} a second on {NODES} nodes", "≥ 1,000/s", None)
-    yield Figure("created → running", f"{jobs / way.running:.0f} a second", "≥ 500/s", jobs / way.running >= 500)
-    yield Figure("processor time", f"{each:.2f} ms a job, all of the server", "≤ 1.5 ms", each <= 1.5)
+    floor = measure_floor()
+    text = f"{floor.rate:.0f} jobs/s, {floor.busy_seconds * 1000:.2f} ms and {floor.statements:.0f} statements a job"
+    yield Figure("SQL floor", text, "", None)
+    yield from one_thread.measure(jobs)
+    few, many = max(jobs // 10, 1), 5 * jobs
+    usual = asyncio.run(_bursts(few, VCPU, jobs))
+    yield from _rates(usual, few, floor)
+    yield from _rates(asyncio.run(_bursts(many, VCPU, jobs)), many, floor)
+    grown = asyncio.run(_bursts(few, GROWTH * VCPU, GROWTH * jobs, rounds=1))
+    slower = usual.running / grown.running
+    text = f"{slower:.2f} × slower ({grown.running:.0f}/s, {grown.busy_seconds * 1000:.2f} ms a job)"
+    yield Figure(f"{GROWTH} × jobs, and a node", text, "≤ 1.1 × slower", slower <= 1.1)
+    yield from asyncio.run(_at_rest(jobs, GROWTH * jobs))
+    yield from lost.measure()
 
 
-async def _way(jobs: int) -> Way:
-    names = [f"node-{number}" for number in range(NODES)]
-    with a_fleet() as fleet:
-        prepare_folder(fleet.folder, names)
-        server = psutil.Process((await asyncio.to_thread(fleet.server)).popen.pid)
-        workers = Workers(f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys"), vcpu=VCPU)
-        async with workers.running():
-            tiers = [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]
-            await _apply(fleet, _document("pool", "default", {"tiers": tiers}))
-            await asyncio.sleep(SETTLE_SECONDS)
-            entry = a_job_entry("j", requirements={"requiredCapacity": SHARE})
-            bundles = [_document("bundle", f"b{n}", a_bundle(entry, pool="default")) for n in range(jobs)]
-            busy, began = _busy(server), time.monotonic()
-            stored: list[float] = []
-            applying = asyncio.create_task(_apply(fleet, {"kind": "List", "items": bundles}))
-            applying.add_done_callback(lambda _: stored.append(time.monotonic() - began))
-            placed, running = await _watch(next(fleet.folder.rglob("state.db")), jobs, began)
-            used = _busy(server) - busy
-            await applying
-    return Way(stored[0], placed, running, used)
+async def _bursts(nodes: int, vcpu: float, jobs: int, rounds: int = ROUNDS) -> Burst:
+    """The medians of some bursts at one server."""
+    async with served(nodes, vcpu) as server:
+        bursts = [await server.burst(jobs) for _ in range(rounds)]
+    return Burst(*map(median, zip(*bursts, strict=True)))
 
 
-def _busy(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return float(times.user + times.system)
+def _rates(burst: Burst, nodes: int, floor: Floor) -> Iterator[Figure]:
+    for name, rate, goal in (("placed", burst.placed, 1000), ("running", burst.running, 500)):
+        text = f"{rate:.0f}/s on {nodes:,} nodes, {rate / floor.rate:.2f} × the floor"
+        yield Figure(f"created → {name}", text, f"≥ {goal:,}/s", rate >= goal)
+    each = burst.busy_seconds * 1000
+    text = f"{each:.2f} ms a job on {nodes:,} nodes, {burst.busy_seconds / floor.busy_seconds:.1f} × the floor"
+    yield Figure("processor time", text, "≤ 1.5 ms", each <= 1.5)
 
 
-async def _apply(fleet: Fleet, document: Document) -> None:
-    ran = await asyncio.to_thread(fleet.rmctl, "apply", "-f", "-", stdin=json.dumps(document))
-    assert ran.code == 0, ran.err
-
-
-async def _watch(database: Path, jobs: int, began: float) -> tuple[float, float]:
-    """The seconds after which all jobs had a place, and after which all were running."""
-    placed_after = 0.0
-    with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as db:
-        while time.monotonic() - began < LONGEST_SECONDS:
-            await asyncio.sleep(LOOK_SECONDS)
-            if not placed_after:
-                (placed,) = db.execute("SELECT count(*) FROM allocations").fetchone()
-                if placed < jobs:
-                    continue
-                placed_after = time.monotonic() - began
-            (running,) = db.execute(
-                "SELECT count(*) FROM resources WHERE kind = 'job' AND status LIKE '%\"phase\":\"running\"%'"
-            ).fetchone()
-            if running >= jobs:
-                return placed_after, time.monotonic() - began
-    raise TimeoutError(f"not all jobs were running after {LONGEST_SECONDS:g} s")
-
-
-def _document(kind: str, name: str, spec: Document) -> Document:
-    return {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+async def _at_rest(nodes: int, jobs: int) -> list[Figure]:
+    """The idle time is so long that each node has its periodic pass in it."""
+    async with served(nodes, SMALL_VCPU) as server:
+        await server.burst(jobs)
+        idle = await server.idle(REST_SECONDS)
+        memory = server.process.memory_info().rss / 2**20
+        restart = await server.restart()
+    fleet = f"{jobs:,} jobs on {nodes:,} nodes"
+    back = f"{restart.adopted:.1f} s; ready after {restart.ready:.1f} s, processor time {restart.busy_seconds:.1f} s"
+    return [
+        Figure("idle", f"{idle:.1%} of a core, {fleet}", "≤ 5 %", idle <= 0.05),
+        Figure("memory", f"{memory:.0f} MiB, {fleet}", "", None),
+        Figure("killed → all adopted", back, "≤ 5 s", restart.adopted <= 5),
+    ]

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Literal
 
 import grpc
 from grpc import aio
 
-from rmctl.agent.server.connection import OPTIONS
+from rmctl.agent.server.connection import OPTIONS, pauses
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from tests.support.fake_agents import credential_of
@@ -110,7 +111,7 @@ class Worker:
 
 
 class Workers:
-    """`cut` ends a node's stream for good: it is not heard again."""
+    """They reconnect as real agents do. `cut` ends a node's stream for good: it is not heard again."""
 
     def __init__(self, address: str, manners: dict[str, Manner], *, vcpu: float = 4, heartbeat: float = 1.0) -> None:
         self._address = address
@@ -123,18 +124,36 @@ class Workers:
     async def running(self) -> AsyncIterator[None]:
         self._tasks = {name: asyncio.create_task(self._live(worker)) for name, worker in self.workers.items()}
         try:
-            await asyncio.gather(*(self._welcomed[name].wait() for name in self.workers))
+            await self.welcomed()
             yield
         finally:
             for task in self._tasks.values():
                 task.cancel()
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
+    async def welcomed(self) -> None:
+        """Returns when a server has welcomed every agent."""
+        for name in self.workers:
+            await self._welcomed[name].wait()
+
+    def expect_welcomes(self) -> None:
+        """Let `welcomed` wait for the next server."""
+        self._welcomed.clear()
+
     async def cut(self, name: str) -> None:
         self._tasks[name].cancel()
         await asyncio.gather(self._tasks[name], return_exceptions=True)
 
     async def _live(self, worker: Worker) -> None:
+        waits = pauses(random.uniform)
+        while True:
+            with suppress(grpc.RpcError, asyncio.InvalidStateError):
+                await self._connect(worker)
+                waits = pauses(random.uniform)
+            await asyncio.sleep(next(waits))
+
+    async def _connect(self, worker: Worker) -> None:
+        """Returns at the end of a stream that was welcomed."""
         async with aio.insecure_channel(self._address, options=OPTIONS) as channel:
             stream = AgentsStub(channel).Session()
             await stream.write(wire.Up(hello=worker.hello()))
@@ -154,6 +173,7 @@ class Workers:
 
     async def _beat(self, worker: Worker) -> None:
         seq = 0
+        await asyncio.sleep(random.uniform(0, self._heartbeat))
         while True:
             seq += 1
             worker.say(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))

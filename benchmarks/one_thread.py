@@ -1,0 +1,157 @@
+"""The whole way of a job in one thread, without sockets: the processor time of the store and the controllers."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+from benchmarks.figures import Figure
+from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.report_batch import Report
+from rmctl.api.agents.reports import AgentFacts
+from rmctl.controllers.providers.agent_commands import Command, StartJob
+from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime.effects import EffectWorkers
+from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.passes import GATHER_SECONDS, Passes
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Driver, Instance, Inventory
+from rmctl.resources.records.effect import Applied
+from rmctl.store import resources
+from rmctl.store.auth import node_credentials
+from rmctl.store.db.transaction import Tx
+from rmctl.store.store import Store
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+
+NODES = 100
+BATCH = 100
+INVENTORY = Inventory(64_000, 64, 1 << 20, drivers=(Driver("process"),))
+
+
+class Stepped(Threads):
+    """The caller sets the time and does the work of all tasks, in its own order."""
+
+    time = 1_800_000_000.0
+
+    def now(self) -> float:
+        return self.time
+
+    def monotonic(self) -> float:
+        return self.time
+
+    def spawn(self, name: str, target: Callable[[], None]) -> Any:
+        return None
+
+
+class Inbox(NamedTuple):
+    """The stream to a node. All nodes share one list."""
+
+    node: str
+    commands: list[tuple[str, Command]]
+
+    def deliver(self, command: Command) -> None:
+        self.commands.append((self.node, command))
+
+    def close(self, reason: str) -> None: ...
+
+
+class OneThread:
+    """A server whose agents answer all orders together. Equal calls run the same statements."""
+
+    def __init__(self, folder: Path, nodes: int = NODES) -> None:
+        clock = self.clock = Stepped()
+        self.store = Store.open(folder, clock)
+        names = [f"node-{number}" for number in range(nodes)]
+        self.store.write(partial(_prepare, nodes=names))
+        self.fleet = Fleet(self.store)
+        self.fleet.hydrate()
+        self.passes = Passes(
+            self.store,
+            self.fleet,
+            clock,
+            {one.kind: one for one in CONTROLLERS},
+            together=10**6,
+            gather_seconds=GATHER_SECONDS,
+            started_at=clock.time,
+        )
+        self._connections = Connections()
+        driver = AgentDriver(self._connections)
+        self._workers = EffectWorkers(self.store, self.fleet, clock, driver, started_at=clock.time)
+        self.passes.start()
+        self._workers.start()
+        self.facts = AgentFacts(self.store)
+        self._commands: list[tuple[str, Command]] = []
+        for name in names:
+            self.facts.hello(Hello(name, "boot", INVENTORY, join_token=f"join-{name}"))
+            self._connections.register(name, Inbox(name, self._commands))
+        self._reports = self._bundles = 0
+        self.wait(1.0)
+
+    def wait(self, seconds: float) -> None:
+        """Let time pass, and run the passes that are due then."""
+        self.clock.time += seconds
+        self.store.write(lambda _tx: None)
+
+    def run(self, jobs: int = BATCH) -> None:
+        """Create bundles of one job in one write, and bring them to running."""
+        self.clock.time += GATHER_SECONDS
+        self.store.write_all([partial(_create, name=f"b{self._bundles + number}") for number in range(jobs)])
+        self._bundles += jobs
+        self._workers._work()
+        reports = []
+        for node, command in self._commands:
+            assert isinstance(command, StartJob)
+            self._reports += 1
+            reports.append(Report(node, self._reports, _ready(command, node, self.clock.time)))
+            self._connections.settle(node, command.effect, Applied(command.instance))
+        assert len(reports) == jobs, f"{len(reports)} of {jobs} jobs were started"
+        self._commands.clear()
+        self.facts.report_all(reports)
+        self.clock.time += GATHER_SECONDS
+        self._workers._store_all(self._workers._take_answered())
+
+    def phases(self) -> Counter[str]:
+        with self.store.read() as tx:
+            return Counter(job.status.phase for job in resources.list_all(tx, "job"))
+
+    def close(self) -> None:
+        self.store.close()
+
+
+def measure(jobs: int = 1000) -> Iterator[Figure]:
+    with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder))) as server:
+        server.run()
+        each = median(_busy_seconds(server.run) for _ in range(0, jobs, BATCH)) / BATCH
+    yield Figure("a job in one thread", f"{each * 1000:.2f} ms of processor time, without sockets", "", None)
+
+
+def _busy_seconds(work: Callable[[], None]) -> float:
+    began = time.process_time()
+    work()
+    return time.process_time() - began
+
+
+def _prepare(tx: Tx, nodes: list[str]) -> None:
+    resources.create(tx, Ref("pool", "default"), a_pool())
+    for name in nodes:
+        node_credentials.issue_join(tx, f"join-{name}", name, pool="default", ttl=1e9)
+
+
+def _create(tx: Tx, name: str) -> None:
+    entry = a_job_entry("j", requirements={"requiredCapacity": 0.1})
+    resources.create(tx, Ref("bundle", name, "default"), a_bundle(entry, pool="default"))
+
+
+def _ready(start: StartJob, node: str, now: float) -> Instance:
+    return Instance(
+        start.job_uid, start.instance, start.instance_key, node, start.attempt, "ready", ready_at=now, job=start.job
+    )

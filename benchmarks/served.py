@@ -1,0 +1,153 @@
+"""A server process with agents that answer at once, and measurements of it from the outside."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import sqlite3
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from typing import Any, NamedTuple
+
+import psutil
+
+from rmctl.resources.canonical_json import Document
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.fake_agents import HEARTBEAT_SECONDS, prepare_folder
+from tests.support.fake_workers import Workers
+from tests.support.fleet import Fleet, a_fleet
+
+SHARE = 0.1
+"""The vCPU of a job."""
+LONGEST_SECONDS = 600.0
+LOOK_SECONDS = 0.02
+SETTLE_SECONDS = 1.0
+JOB_CHANGES = """
+    SELECT revision, uid, json_extract(document, '$.status.node'), json_extract(document, '$.status.phase')
+    FROM changes WHERE revision > ? AND kind = 'job' ORDER BY revision
+"""
+
+
+class Burst(NamedTuple):
+    """Jobs a second, counted from the creation of the first bundle, and the server's processor time for each."""
+
+    placed: float
+    running: float
+    busy_seconds: float
+
+
+class Restart(NamedTuple):
+    """Seconds from the start of the new process, and its processor time until all agents were back."""
+
+    ready: float
+    adopted: float
+    busy_seconds: float
+
+
+class Served:
+    """Reads the server's database through a connection of its own, so that it sees only durable writes."""
+
+    def __init__(self, fleet: Fleet, pid: int, workers: Workers, database: sqlite3.Connection) -> None:
+        self._fleet = fleet
+        self.process = psutil.Process(pid)
+        self._workers = workers
+        self._database = database
+        self.jobs = 0
+
+    async def burst(self, jobs: int) -> Burst:
+        """Apply so many bundles of one job with one command, and wait until all jobs run."""
+        spec = a_bundle(a_job_entry("j", requirements={"requiredCapacity": SHARE}), pool="default")
+        items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(jobs)]
+        self.jobs += jobs
+        revision = self._value("SELECT max(revision) FROM changes")
+        async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._apply({"kind": "List", "items": items}))
+            busy = self._busy_seconds()
+            first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
+            while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
+                await asyncio.sleep(LOOK_SECONDS)
+            placed, running = await self._follow(revision, jobs)
+            await self._until_none_is_due()
+        busy = self._busy_seconds() - busy
+        await self.settle()
+        return Burst(jobs / (placed - began), jobs / (running - began), busy / jobs)
+
+    async def idle(self, seconds: float) -> float:
+        """The share of a core that the server uses during this time."""
+        busy, began = self._busy_seconds(), time.monotonic()
+        await asyncio.sleep(seconds)
+        return (self._busy_seconds() - busy) / (time.monotonic() - began)
+
+    async def restart(self) -> Restart:
+        """Kill the server and start another. It has adopted the jobs of a node once it has welcomed its agent."""
+        self.process.kill()
+        await asyncio.to_thread(self.process.wait)
+        self._workers.expect_welcomes()
+        began = time.monotonic()
+        self.process = psutil.Process((await asyncio.to_thread(self._fleet.server)).popen.pid)
+        ready = time.monotonic() - began
+        await asyncio.wait_for(self._workers.welcomed(), LONGEST_SECONDS)
+        found = Restart(ready, time.monotonic() - began, self._busy_seconds())
+        await self.settle()
+        agents = self._workers.workers.values()
+        counts = sum(one.starts for one in agents), sum(len(one.instances) for one in agents)
+        assert counts == (self.jobs, self.jobs), f"{counts} starts and instances of {self.jobs} jobs"
+        return found
+
+    async def settle(self) -> None:
+        """Wait until the figures of nodes and pools have followed."""
+        await asyncio.sleep(SETTLE_SECONDS)
+        await asyncio.wait_for(self._until_none_is_due(), LONGEST_SECONDS)
+
+    async def _until_none_is_due(self) -> None:
+        due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane = 0 AND available_at < ?)"
+        while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
+            await asyncio.sleep(LOOK_SECONDS)
+
+    async def _follow(self, revision: int, jobs: int) -> tuple[float, float]:
+        """When so many jobs had got a node since the revision, and when they ran, in unix seconds."""
+        placed, running, placed_at = set[str](), set[str](), 0.0
+        while len(running) < jobs:
+            await asyncio.sleep(LOOK_SECONDS)
+            rows = self._database.execute(JOB_CHANGES, (revision,)).fetchall()
+            revision = rows[-1][0] if rows else revision
+            placed |= {uid for _, uid, node, _ in rows if node}
+            running |= {uid for _, uid, _, phase in rows if phase == "running"}
+            if not placed_at and len(placed) >= jobs:
+                placed_at = time.time()
+        return placed_at, time.time()
+
+    async def _apply(self, manifest: Document) -> None:
+        ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=json.dumps(manifest))
+        assert ran.code == 0, ran.err
+
+    def _value(self, sql: str, *arguments: object) -> Any:
+        return self._database.execute(sql, arguments).fetchall()[0][0]
+
+    def _busy_seconds(self) -> float:
+        times = self.process.cpu_times()
+        return float(times.user + times.system)
+
+
+@asynccontextmanager
+async def served(nodes: int, vcpu: float) -> AsyncIterator[Served]:
+    """A server at rest with so many connected nodes of this size."""
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    names = [f"node-{number}" for number in range(nodes)]
+    with a_fleet() as fleet:
+        prepare_folder(fleet.folder, names)
+        pid = (await asyncio.to_thread(fleet.server)).popen.pid
+        address, manners = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
+        workers = Workers(address, manners, vcpu=vcpu, heartbeat=HEARTBEAT_SECONDS)
+        with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
+            async with workers.running():
+                server = Served(fleet, pid, workers, database)
+                await server.settle()
+                yield server
+
+
+def document(kind: str, name: str, spec: Document) -> Document:
+    return {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
