@@ -19,6 +19,7 @@ SUITES = (
     "memory",
     "placement",
     "devices",
+    "why",
     "client",
     "start",
     "lost",

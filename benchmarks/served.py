@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
+from rmctl.api.http.resources.batch import MAX_DOCUMENTS
 from rmctl.resources.canonical_json import Document
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fake_agents import HEARTBEAT_SECONDS, prepare_folder
@@ -57,13 +58,13 @@ class Served:
         self.jobs = 0
 
     async def burst(self, jobs: int) -> Burst:
-        """Apply so many bundles of one job with one command, and wait until all jobs run."""
+        """Apply so many bundles of one job, and wait until all jobs run."""
         spec = a_bundle(a_job_entry("j", requirements={"requiredCapacity": SHARE}), pool="default")
         items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(jobs)]
         self.jobs += jobs
         revision = self._value("SELECT max(revision) FROM changes")
         async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._apply({"kind": "List", "items": items}))
+            tasks.create_task(self._apply(items))
             busy = self._busy_seconds()
             first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
             while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
@@ -119,9 +120,11 @@ class Served:
                 placed_at = time.time()
         return placed_at, time.time()
 
-    async def _apply(self, manifest: Document) -> None:
-        ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=json.dumps(manifest))
-        assert ran.code == 0, ran.err
+    async def _apply(self, items: list[Document]) -> None:
+        for first in range(0, len(items), MAX_DOCUMENTS):
+            manifest = json.dumps({"kind": "List", "items": items[first : first + MAX_DOCUMENTS]})
+            ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=manifest)
+            assert ran.code == 0, ran.err
 
     def _value(self, sql: str, *arguments: object) -> Any:
         return self._database.execute(sql, arguments).fetchall()[0][0]

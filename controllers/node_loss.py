@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -36,7 +37,8 @@ def mass_failure(nodes: Iterable[Node], now: float) -> Silence:
     Without those that a person gave up, and those whose machines are taken away or terminated.
     """
     listed = list(nodes)
-    return Silence(len(listed), tuple(sorted(node.name for node in listed if _silent_or_just_lost(node, now))))
+    names = (node.name for node in listed if (until := counts_as_silent_until(node)) is not None and now < until)
+    return Silence(len(listed), tuple(sorted(names)))
 
 
 def is_reclaimed(node: Node) -> bool:
@@ -49,12 +51,14 @@ def is_machine_ending(node: Node) -> bool:
     return is_reclaimed(node) or node.status.terminate is not None
 
 
-def _silent_or_just_lost(node: Node, now: float) -> bool:
+def counts_as_silent_until(node: Node) -> float | None:
+    """Until when the node counts towards a mass failure, in unix seconds. None if it does not."""
     status = node.status
-    if status.given_up or node.deleting or is_machine_ending(node):
-        return False
-    recently = status.lost_at is not None and now - status.lost_at < RECENT_SECONDS
-    return status.phase == "silent" or (status.phase == "lost" and recently)
+    if status.phase not in ("silent", "lost") or status.given_up or node.deleting or is_machine_ending(node):
+        return None
+    if status.phase == "silent":
+        return math.inf
+    return None if status.lost_at is None else status.lost_at + RECENT_SECONDS
 
 
 def unhealthy(nodes: Iterable[Node]) -> Silence:

@@ -38,7 +38,12 @@ def _measure(name: str, request: Request, node: NodeView, context: PlanContext) 
 
 def shares(ranking: Ranking, key: tuple[int, ...]) -> dict[str, float]:
     """A ranking key for people: each level by name, from 0 to 1."""
-    return {name: round(value / most, 6) for (name, most), value in zip(_scales(ranking.levels), key, strict=True)}
+    return _shares(ranking.levels, key).copy()
+
+
+@lru_cache(1024)
+def _shares(levels: tuple[Level, ...], key: tuple[int, ...]) -> dict[str, float]:
+    return {name: round(value / most, 6) for (name, most), value in zip(_scales(levels), key, strict=True)}
 
 
 @lru_cache(64)

@@ -111,6 +111,19 @@ class FleetView:
             for claim in held:
                 self.put_claim(claim)
 
+    @contextmanager
+    def with_node(self, node: NodeView) -> Iterator[FleetView]:
+        """Add or replace a node's facts within a `with` block."""
+        before = self.node(node.name)
+        self.put_node(node)
+        try:
+            yield self
+        finally:
+            if before is None:
+                self.remove_node(node.name)
+            else:
+                self.put_node(before)
+
     def node(self, name: str) -> NodeView | None:
         return self._nodes.get(name)
 

@@ -53,7 +53,8 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
         kept.append(cascade.special_choice)
         rejections = [rejection for rejection in rejections if rejection.node != cascade.special_choice.node]
     if answer is None:
-        rejections = [final_refusal(node, cascade, survey.context) for node in survey.pool]
+        final = {one.node: one for one in rejections if one.node not in request.second_chance}
+        rejections = [final.get(node.name) or final_refusal(node, cascade, survey.context) for node in survey.pool]
     refused = count_reasons(rejections)
     return Plan(
         answer or Unschedulable(no_node_fits(refused, len(survey.pool)) if survey.pool else NO_NODES),

@@ -7,6 +7,7 @@ counted by that text, so it says the same of every node that is refused for the 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 
 from rmctl.placement.amounts import RESOURCES, Amounts
 from rmctl.resources.quantities import plain
@@ -38,6 +39,7 @@ def _clause(reason: str, nodes: int) -> str:
     return f"{nodes} nodes {PLURAL_VERBS[verb]} {rest}"
 
 
+@lru_cache(4096)
 def shortage(free: Amounts, asked: Amounts) -> str | None:
     """The first resource that is short; None if everything fits."""
     for resource, have, want in zip(RESOURCES, free, asked, strict=True):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from decimal import ROUND_FLOOR, Decimal
+from functools import lru_cache
 
 
+@lru_cache(1024, typed=True)
 def milli(value: float) -> int:
     """Thousandths of a number, read as its shortest decimal text. Raises ValueError for more than three decimals."""
     scaled = Decimal(repr(value)) * 1000

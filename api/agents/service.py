@@ -65,6 +65,7 @@ OPTIONS = (
     ("grpc.max_metadata_size", METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", METADATA_BYTES),
     ("grpc.so_reuseport", 0),
+    ("grpc.http2.bdp_probe", 0),  # else a ping follows each heartbeat, to measure a bandwidth that no stream needs
 )
 log = structlog.get_logger("rmctl.agents")
 Requests = AsyncIterator[bytes]

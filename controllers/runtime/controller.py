@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, ClassVar, Protocol, TypeVar
 
+from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import NoSchedule
+from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
@@ -69,8 +70,8 @@ class Reader(Protocol):
         ...
 
     def node_services(self) -> Sequence[NodeService]: ...
-    def silent_nodes(self, pool: str) -> Sequence[str]:
-        """Names of the silent and lost nodes of the pool."""
+    def silence_around(self, node: Node) -> Silence:
+        """The other nodes of its pool that count towards a mass failure."""
         ...
 
     def waiting_jobs(self, pool: str) -> int:

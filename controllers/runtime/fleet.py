@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.controllers.runtime.problems import Problems
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.placement.filters import DEDICATED, accepts_some_tenant
@@ -62,11 +63,13 @@ class Fleet:
     def _clear(self) -> None:
         self.view = FleetView()
         self.problems = Problems()
-        self._nodes: dict[str, Node] = {}
+        self.nodes = PoolNodes()
         self._rooms: dict[str, dict[str, tuple[int, int]]] = {}
         self._facts: dict[str, NodeFacts] = {}
         self._unheard: set[str] = set()
         """Nodes whose agents have not connected since the server started."""
+        self._unheard_of: dict[str, tuple[frozenset[str], bool]] = {}
+        """By pool, the answer of `unheard_nodes` until a node changes: each pass of a job asks."""
         self._blocks: dict[str, tuple[str, ...]] = {}
         self._boards: dict[str, NodeDevices | None] = {}
         self._pools: dict[str, PoolSpec] = {}
@@ -105,17 +108,19 @@ class Fleet:
         with self._store.publishing:
             yield
 
-    def nodes(self, pool: str | None) -> tuple[Node, ...]:
-        """The nodes of a pool, or all, by name."""
-        return tuple(sorted((node for node in self._nodes.values() if pool in (None, node.spec.pool)), key=_name))
-
     def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         """Open nodes whose agents have not connected since the server started, and whether those are all open nodes."""
-        unheard = (self._nodes[name] for name in self._unheard if name in self._nodes and not self._blocks.get(name))
+        if pool not in self._unheard_of:
+            self._unheard_of[pool] = self._find_unheard(pool)
+        return self._unheard_of[pool]
+
+    def _find_unheard(self, pool: str) -> tuple[frozenset[str], bool]:
+        known = self.nodes.by_name
+        unheard = (known[name] for name in self._unheard if name in known and not self._blocks.get(name))
         names = frozenset(node.name for node in unheard if node.spec.pool == pool)
         if not names:
             return names, False
-        others = (node for name, node in self._nodes.items() if node.spec.pool == pool and name not in self._unheard)
+        others = (node for name, node in known.items() if node.spec.pool == pool and name not in self._unheard)
         return names, all(self._blocks.get(node.name) for node in others)
 
     def seen(self) -> Document:
@@ -128,6 +133,9 @@ class Fleet:
         Reservations that preempt others come first, or else their victims would take the room only to lose it again.
         """
         return tuple(sorted(self._waiting.get(pool, {}).values(), key=_turn))
+
+    def count_waiting_jobs(self, pool: str) -> int:
+        return sum(isinstance(one, Job) for one in self._waiting.get(pool, {}).values())
 
     def scratch(self) -> FleetView:
         """A copy of the view as it is now."""
@@ -161,7 +169,7 @@ class Fleet:
         self._unheard = {name for name, facts in self._facts.items() if not facts.connected}
         for node in resources.list_all(tx, "node"):
             assert isinstance(node, Node)
-            self._nodes[node.name] = node
+            self.nodes.put(node)
             self._show(node.name)
         for allocation in ledger.list_allocations(tx):
             self.view.put_claim(claim_of(allocation))
@@ -216,7 +224,7 @@ class Fleet:
     def _written(self, resource: Any) -> None:
         match resource:
             case Node():
-                self._nodes[resource.name] = resource
+                self.nodes.put(resource)
                 self._show(resource.name)
             case Pool():
                 self._pool(resource)
@@ -235,7 +243,7 @@ class Fleet:
             fixed = pool.spec.fixed_tier
             self._homes[pool.name] = "" if fixed is None else fixed.name
             self.gained.add(pool.name)
-            for node in [node for node in self._nodes.values() if node.spec.pool == pool.name]:
+            for node in self.nodes.list_all(pool.name):
                 self._show(node.name)
 
     def _service(self, service: NodeService) -> None:
@@ -265,7 +273,8 @@ class Fleet:
     def _forget(self, gone: Any) -> None:
         match gone:
             case Node():
-                self._nodes.pop(gone.name, None)
+                self.nodes.drop(gone.name)
+                self._unheard_of.clear()
                 self._rooms.pop(gone.name, None)
                 self._facts.pop(gone.name, None)
                 self._unheard.discard(gone.name)
@@ -290,7 +299,8 @@ class Fleet:
         self.touched.update({("pool", allocation.pool), ("node", allocation.node)})
 
     def _show(self, name: str) -> None:
-        node = self._nodes.get(name)
+        self._unheard_of.clear()
+        node = self.nodes.by_name.get(name)
         if node is None:
             return
         seen_node = self._view_of(node)
@@ -324,10 +334,6 @@ class Fleet:
             board=self._boards.get(node.name),
             spare=spare_of(node.spec, node.status),
         )
-
-
-def _name(node: Node) -> str:
-    return node.name
 
 
 def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:

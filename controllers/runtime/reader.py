@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import NoSchedule
+from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
@@ -25,8 +27,6 @@ from rmctl.store.capacity import device_bookings, ledger, move_slots
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
-
-SILENT = frozenset({"silent", "lost"})
 
 
 class SnapshotReader:
@@ -78,18 +78,21 @@ class SnapshotReader:
         return tuple(NoSchedule(reason=row.reason, by=row.cause, since=row.since) for row in rows)
 
     def nodes(self, pool: str | None) -> Sequence[Resource[Any, Any]]:
+        return self._nodes().list_all(pool)
+
+    def _nodes(self) -> PoolNodes:
         if self._tx.writable:  # the fleet view shows the same transaction
-            return self._fleet.nodes(pool)
-        return tuple(node for node in resources.list_all(self._tx, "node") if pool in (None, node.spec.pool))
+            return self._fleet.nodes
+        return PoolNodes(node for node in resources.list_all(self._tx, "node") if isinstance(node, Node))
 
     def node_services(self) -> Sequence[NodeService]:
         return tuple(one for one in resources.list_all(self._tx, "node-service") if isinstance(one, NodeService))
 
-    def silent_nodes(self, pool: str) -> Sequence[str]:
-        return tuple(node.name for node in self.nodes(pool) if node.status.phase in SILENT)
+    def silence_around(self, node: Node) -> Silence:
+        return self._nodes().silence_around(node, self.now)
 
     def waiting_jobs(self, pool: str) -> int:
-        return sum(isinstance(one, Job) for one in self._fleet.waiting(pool))
+        return self._fleet.count_waiting_jobs(pool)
 
     def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         return self._fleet.unheard_nodes(pool)

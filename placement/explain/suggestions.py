@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import islice
 from typing import NamedTuple
@@ -15,7 +16,6 @@ from rmctl.placement.devices.topology import WHOLE
 from rmctl.placement.filters import Rejection, refusal, refusals
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
-from rmctl.placement.planner import plan
 from rmctl.placement.policy import PoolPolicy, TierPolicy
 from rmctl.placement.provisioning import misfit
 from rmctl.placement.request import ANY_VALUE, CAPABILITY_PREFIX, DRIVER_PREFIX, SYSTEM_PREFIX, Request, spoken
@@ -43,6 +43,7 @@ class Suggestion(NamedTuple):
 
 def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[Suggestion, ...]:
     """At most five changes, the cheapest first. Empty if the job has a place, or if no small change gives it one."""
+    fleet = fleet.copy()  # trials change it for a moment, so that all of them share its index
     if policy.archived or not isinstance(place(request, fleet, policy).answer, Unschedulable):
         return ()
     study = study_request(request, fleet, policy)
@@ -63,9 +64,8 @@ def study_request(request: Request, fleet: FleetView, policy: PoolPolicy) -> Stu
 
 def confirm_trial(trial: Trial) -> Suggestion | None:
     """The suggestion if a plan finds a place for the job."""
-    answer = plan(
-        trial.request, trial.fleet, trial.policy
-    ).answer  # the index that `place` needs is not worth it for one request
+    with trial.fleet as fleet:
+        answer = place(trial.request, fleet, trial.policy).answer
     if isinstance(answer, Unschedulable):
         return None
     text, command = trial.suggestion
@@ -89,7 +89,7 @@ class Trial(NamedTuple):
     names_place: bool
     """Whether the text has to say where the job would be placed."""
     request: Request
-    fleet: FleetView
+    fleet: AbstractContextManager[FleetView]
     policy: PoolPolicy
 
 
@@ -107,11 +107,11 @@ class Study(NamedTuple):
         command: str | None = None,
         *,
         request: Request | None = None,
-        fleet: FleetView | None = None,
+        fleet: AbstractContextManager[FleetView] | None = None,
         policy: PoolPolicy | None = None,
     ) -> Trial:
         asked, in_pool = request or self.request, policy or self.policy
-        return Trial(Suggestion(text, command), request is not None, asked, fleet or self.fleet, in_pool)
+        return Trial(Suggestion(text, command), request is not None, asked, fleet or nullcontext(self.fleet), in_pool)
 
     def edit(self) -> str:
         return f"rmctl edit {'node-service' if self.request.service else 'bundle'}/{self.request.bundle}"
@@ -130,8 +130,7 @@ def uncordon_node(study: Study) -> Iterator[Trial]:
     """Uncordon a node that has no other reason to refuse the job."""
     for node, against in study.nodes:
         if node.no_schedule == ("cordoned",) and [rejection.filter for rejection in against] == ["schedulable"]:
-            fleet = study.fleet.copy()
-            fleet.put_node(replace(node, no_schedule=()))
+            fleet = study.fleet.with_node(replace(node, no_schedule=()))
             yield study.trial(f"{node.name} was not cordoned", f"rmctl uncordon {node.name}", fleet=fleet)
 
 
@@ -145,7 +144,7 @@ def request_less(study: Study) -> Iterator[Trial]:
     if study.policy.provisioning:
         rooms += [shape.capacity for tier in study.policy.tiers if tier.elastic for shape in tier.shapes]
     asked = study.request.asked
-    less = {Amounts(*(max(0, min(have, want)) for have, want in zip(room, asked, strict=True))) for room in rooms}
+    less = {Amounts(*(max(0, min(have, want)) for have, want in zip(room, asked, strict=True))) for room in set(rooms)}
     who = "the job" if asked == study.request.amounts else "its group"
     for amounts in sorted(less, reverse=True):
         if any(want and have < 1 for have, want in zip(amounts, asked, strict=True)):
@@ -174,26 +173,31 @@ def _with_fewer_devices(request: Request) -> Iterator[tuple[str, Request]]:
 
 def remove_other_job(study: Study) -> Iterator[Trial]:
     """Remove one other job from a node, the smallest job first."""
-    removable = {"fits", "ports", "exclusive", "separate"}
-    others: list[tuple[Amounts, str, NodeView, Claim]] = []
-    for node, against in study.nodes:
-        if not {rejection.filter for rejection in against} <= removable:
-            continue
-        tier = next(t for t in study.policy.tiers if t.name == node.tier)
-        context = context_of(study.request, study.fleet, tier, study.policy.plugins)
-        for allocation, claim in node.claims.items():
-            rest = {key: other for key, other in node.claims.items() if key != allocation}
-            if claim.owner not in study.request.allies and not refusal(study.request, node.with_claims(rest), context):
-                others.append((claim.amounts, allocation, node, claim))
+    removable, request = {"fits", "ports", "exclusive", "separate"}, study.request
+    contexts = {tier.name: context_of(request, study.fleet, tier, study.policy.plugins) for tier in study.policy.tiers}
+    others = [
+        (claim.amounts, allocation, node, claim)
+        for node, against in study.nodes
+        if node.capacity.covers(request.asked) and {rejection.filter for rejection in against} <= removable
+        for allocation, claim in node.claims.items()
+        if claim.owner not in request.allies and _may_make_room(claim, node, request)
+    ]
     for _, allocation, node, claim in sorted(others, key=lambda entry: entry[:2]):
-        fleet = study.fleet.copy()
-        fleet.drop_claim(allocation)
+        rest = {key: other for key, other in node.claims.items() if key != allocation}
+        if refusal(request, node.with_claims(rest), contexts[node.tier]):
+            continue
+        fleet = study.fleet.without((allocation,))
         if claim.reservation is not None and not claim.inside:
             yield study.trial(*_delete_reservation(claim, study.request.start), fleet=fleet)
             continue
         port = next((port for port in study.request.asked_ports if port in claim.ports), None)
         reason = f" (it holds {port})" if port else ""
         yield study.trial(f"{spoken(claim.owner)} left {node.name}{reason}", fleet=fleet)
+
+
+def _may_make_room(claim: Claim, node: NodeView, request: Request) -> bool:
+    """False if the node surely lacks capacity without the claim too. With windows or services, sums do not tell."""
+    return node.timed or bool(node.services) or node.free.plus(claim.amounts).covers(request.asked)
 
 
 def _delete_reservation(claim: Claim, now: float | None) -> tuple[str, str]:
@@ -210,8 +214,7 @@ def add_node(study: Study) -> Iterator[Trial]:
     for tier in study.policy.tiers:
         if not tier.elastic:
             node = node_to_add(study.request, study.fleet, tier)
-            fleet = study.fleet.copy()
-            fleet.put_node(node)
+            fleet = study.fleet.with_node(node)
             text, command = f"{describe_node(node)} joined pool {node.pool}", join_command(node)
             if needs_address:
                 text += " with an address of its own"

@@ -36,6 +36,7 @@ def trace(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed 
         chosen = isinstance(done.answer, Placed) and done.answer.node == entry.node
         verdict: NodeVerdict = "drawn" if entry.node in drawn_nodes else "chosen" if chosen else "kept"
         nodes.append(NodeTrace(entry.node, entry.tier, verdict, (), shares(policy.ranking, entry.key)))
+    lenient = with_second_chances(request)
     for node in fleet.pool(request.pool):
         if node.name in kept:
             continue
@@ -43,7 +44,7 @@ def trace(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed 
         if first is None:
             nodes.append(NodeTrace(node.name, node.tier, "not looked at"))
             continue
-        asked = request if first.filter == "excluded" else with_second_chances(request)
+        asked = request if first.filter == "excluded" else lenient
         every = refusals(asked, node, contexts.get(node.tier, stray))
         nodes.append(NodeTrace(node.name, node.tier, "refused", tuple(rejection.text for rejection in every)))
     tiers = (TierTrace(t.tier, t.looked_at, t.nodes, t.kept, t.no_machine) for t in done.tiers)

@@ -42,6 +42,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.store.resource_rows import changed
 
 
 class JobController:
@@ -69,7 +70,7 @@ class JobController:
         kept = None
         if not resource.deleting and not moves.is_past_return(builder):
             renewed, kept = switching.advance(builder, states, facts)
-            builder = clock.follow(replace(renewed, status=builder.status), renewed.status, states)
+            builder = clock.follow(changed(renewed, status=builder.status), renewed.status, states)
             if kept is None:
                 builder, kept = reloading.advance(addresses.follow(builder, states), states)
         decision = switching.report(self._decide(switching.cancel_pulls(builder, kept), states, facts), kept)
@@ -164,7 +165,7 @@ def _after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState
         case _:
             result = recovery.after_missing(job, status, claim.node, pool, now)
     refusing_node = () if result.refused_by is None else (Ref("node", result.refused_by),)
-    return clock.after_end(replace(builder, status=result.status).adding(events=result.events, wake=refusing_node))
+    return clock.after_end(changed(builder, status=result.status).adding(events=result.events, wake=refusing_node))
 
 
 def _without_ended_claims(builder: DecisionBuilder, states: States, keep: frozenset[str]) -> DecisionBuilder:
@@ -180,4 +181,4 @@ def _without_ended_claims(builder: DecisionBuilder, states: States, keep: frozen
 def _with_ended_claims(builder: DecisionBuilder, states: States) -> DecisionBuilder:
     """Add the claims whose instances have ended, or never started and are not wanted."""
     ended = tuple(c for c in builder.view.allocations if isinstance(states[c.instance], (*ENDED, NotStarted)))
-    return replace(builder, ended_claims=ended)
+    return changed(builder, ended_claims=ended)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
@@ -82,7 +82,7 @@ class DecisionBuilder:
     def releasing_claims(self) -> DecisionBuilder:
         """Release the claims of instances that have ended."""
         released = tuple(Release(claim.id) for claim in self.ended_claims)
-        return replace(self.adding(claims=released), ended_claims=())
+        return changed(self, claims=self.claims + released, ended_claims=())
 
     def build(
         self,

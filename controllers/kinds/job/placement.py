@@ -166,9 +166,9 @@ def _place(builder: DecisionBuilder, pool: Pool, facts: Facts) -> Decision:
     excluded = {**facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
-        with_image = replace(request, pin=status.next_node)
-        if status.next_node and request.pin is None and plan(with_image, fleet, policy).placed:
-            request = with_image
+        if status.next_node and request.pin is None:
+            with_image = replace(request, pin=status.next_node)
+            request = with_image if plan(with_image, fleet, policy).placed else request
         result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
         unplaced = isinstance(result.answer, Unschedulable)
         more = own_ports(request, fleet) if unplaced else ""
@@ -222,8 +222,10 @@ def _why_bound(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView) -> str:
     """What to do if the job has an image, and none of the nodes runs containers; else empty."""
-    nodes = [node.label(driver_label(CONTAINER)) for node in fleet.pool(builder.job.spec.pool)]
-    if builder.job.spec.image is None or not nodes or any(label is not None for label in nodes):
+    if builder.job.spec.image is None:
+        return ""
+    nodes = fleet.index(builder.job.spec.pool).members.values()
+    if not nodes or any(node.label(driver_label(CONTAINER)) is not None for node in nodes):
         return ""
     way_out = "install Docker or Podman on one, and enable its socket"
     return f"no node runs containers ({counted(len(nodes), 'node')}): {way_out}"

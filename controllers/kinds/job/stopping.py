@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
@@ -32,6 +31,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
+from rmctl.store.resource_rows import changed
 
 States = Mapping[str, InstanceState]
 """The state of each claimed instance, by its id."""
@@ -70,7 +70,7 @@ def request_stops(
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
     cancel += _stops_on_lost_nodes(builder, states)
-    return replace(builder, effects=builder.effects + tuple(stops), cancel=builder.cancel + tuple(cancel))
+    return changed(builder, effects=builder.effects + tuple(stops), cancel=builder.cancel + tuple(cancel))
 
 
 def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> Iterator[Effect]:
@@ -144,7 +144,7 @@ def delete(builder: DecisionBuilder, states: States) -> Decision:
     holders = live_claims(view, states)
     left = [LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_given_up(builder, row)]
     live = holders + left
-    builder = replace(builder, ended_claims=ended).releasing_claims()
+    builder = changed(builder, ended_claims=ended).releasing_claims()
     if not live:
         return _deleted(builder)
     node = live[0].node

@@ -24,6 +24,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.images import short_reference
+from rmctl.store.resource_rows import changed
 
 REFUSED = "PULL_REFUSED"
 """The code of a pull that fails until somebody acts."""
@@ -124,7 +125,7 @@ def advance(builder: DecisionBuilder, states: States, facts: Facts) -> tuple[Dec
     """Renew the status of a job whose spec has changed, now or once the image of its new run has arrived."""
     job, status = builder.job, builder.status
     fingerprint = run_fingerprint(job.spec)
-    same_run = replace(builder, status=_with_new_history(job, status))
+    same_run = changed(builder, status=_with_new_history(job, status))
     if fingerprint == status.run_fingerprint:
         return same_run, None
     answer = decide(builder, states, facts)
@@ -135,7 +136,7 @@ def advance(builder: DecisionBuilder, states: States, facts: Facts) -> tuple[Dec
     keeps_data = job.spec.container is not None and job.spec.container.keeps_data
     data_node = status.data_node if keeps_data and status.data_node in builder.view.nodes else None
     new_run = updated(_new_run(job, status, fingerprint), next_node=answer.node, data_node=data_node)
-    return replace(builder, status=new_run), None
+    return changed(builder, status=new_run), None
 
 
 def cancel_pulls(builder: DecisionBuilder, keep: Keep | None) -> DecisionBuilder:
@@ -143,7 +144,7 @@ def cancel_pulls(builder: DecisionBuilder, keep: Keep | None) -> DecisionBuilder
     wanted = "" if keep is None else pull_keys(builder.job)
     pulls = [one for one in builder.view.effects.values() if one.kind == PULL and not (one.final or one.cancelled)]
     left = tuple(one.key for one in pulls if not wanted or not one.key.startswith(wanted))
-    return replace(builder, cancel=builder.cancel + left)
+    return changed(builder, cancel=builder.cancel + left)
 
 
 def _new_run(job: Job, status: JobStatus, fingerprint: str) -> JobStatus:

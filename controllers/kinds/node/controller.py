@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from rmctl.controllers.kinds.node import capacity, health, images, interrupted, lifecycle, machine, schedulable
 from rmctl.controllers.messages import counted
-from rmctl.controllers.node_loss import Silence, mass_failure
+from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts, Vacant
 from rmctl.controllers.service_nodes import is_there, selects
@@ -74,9 +74,7 @@ class NodeController:
         facts = reader.facts(resource.name)
         silence = ALONE
         if facts is not None and lifecycle.is_silent(facts, None if pool is None else pool.spec, reader):
-            others = [n for n in reader.nodes(resource.spec.pool) if isinstance(n, Node) and n.uid != resource.uid]
-            silence = mass_failure(others, reader.now)
-            silence = Silence(silence.nodes + 1, silence.names)
+            silence = reader.silence_around(resource)
         allocations = tuple(reader.allocations(node=resource.name))
         rules = pool.spec.health if isinstance(pool, Pool) else Health()
         drain = reader.find(Ref("drain", resource.name))

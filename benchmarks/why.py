@@ -1,0 +1,37 @@
+"""The processor time that the server needs for `rmctl why` of a job without a place, among 10,000 nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from random import Random
+from statistics import median
+from time import thread_time
+
+from benchmarks.figures import Figure
+from benchmarks.placement import POLICY, a_fleet, requests
+from rmctl.placement import Amounts, FleetView, Request
+from rmctl.placement.explain.explanation import trace, would_fit
+
+ROUNDS = 3
+
+
+def measure(nodes: int = 10_000) -> Iterator[Figure]:
+    random = Random(nodes)
+    fleet = a_fleet(nodes, random)
+    plain = replace(next(requests(random)), labels={}, ports=())
+    for name, request in {
+        "too large": replace(plain, amounts=Amounts(20_000, 0, 1024)),
+        "no such label": replace(plain, labels={"rmctl/cap.sdi": "*"}),
+    }.items():
+        seconds = median(_explain(request, fleet) for _ in range(ROUNDS))
+        yield Figure(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes", "", None)
+
+
+def _explain(request: Request, fleet: FleetView) -> float:
+    """Like the server, on a copy of the view that has no index yet."""
+    began = thread_time()
+    view = fleet.copy()
+    assert trace(request, view, POLICY).outcome == "unschedulable"
+    assert would_fit(request, view, POLICY)
+    return thread_time() - began
