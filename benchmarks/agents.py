@@ -13,6 +13,8 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import httpx
@@ -21,8 +23,9 @@ from grpc import aio
 
 from benchmarks.figures import Figure
 from rmctl.agent.server.connection import OPTIONS
+from rmctl.api.agents import service
 from rmctl.api.proto import agent_pb2 as wire
-from tests.support.fake_agents import Fakes, prepare_folder
+from tests.support.fake_agents import HEARTBEAT_SECONDS, Fakes, prepare_folder
 
 AGENTS = int(os.environ.get("RM_BENCH_AGENTS", "1000"))
 SETTLE_SECONDS = 8.0
@@ -32,13 +35,13 @@ ROUNDS = 3
 AWAY_SECONDS = float(os.environ.get("RM_BENCH_AWAY", "20"))
 MAX_SHARE_PER_SECOND = 0.15
 ECHO = """
-import asyncio, grpc, sys
+import asyncio, grpc, json, sys
 from grpc import aio
 async def echo(requests, context):
     async for data in requests:
         await context.write(data)
 async def serve():
-    server = aio.server()
+    server = aio.server(options=json.loads(sys.argv[2]))
     handler = grpc.stream_stream_rpc_method_handler(echo)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Echo", {"Session": handler}),))
     server.add_insecure_port(sys.argv[1])
@@ -79,6 +82,10 @@ def a_server(folder: Path) -> Running:
     return Running("-m", "rmctl", "server", "--data", str(folder))
 
 
+def an_echo(folder: Path) -> Running:
+    return Running("-c", ECHO, f"unix:{folder}/echo.sock", json.dumps(service.OPTIONS))
+
+
 def measure() -> list[Figure]:
     with tempfile.TemporaryDirectory(prefix="rmbench-") as name:
         folder = Path(name)
@@ -113,10 +120,12 @@ async def _figures(folder: Path, names: list[str]) -> list[Figure]:
         enough.set()
         lost = await asyncio.to_thread(_lost, folder)
     await asyncio.to_thread(server.end)
+    echo_each, echo_idle = await _idle_echo(folder, len(names))
     share = _fullest_second(fakes.arrivals)
     return [
         Figure("B11 memory", f"{each / 1000:.0f} KB each of {len(names)} agents", "≤ 60 KB", each <= 60_000),
         Figure("B11 idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
+        Figure("B11 idle echo", f"{echo_each / 1000:.0f} KB each, {echo_idle:.1%} of a core", "", None),
         Figure(
             "B11 heartbeats", f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)", "≥ 0.5 × echo", ratio >= 0.5
         ),
@@ -130,7 +139,7 @@ async def _figures(folder: Path, names: list[str]) -> list[Figure]:
 
 async def _against_an_echo(folder: Path, fakes: Fakes) -> tuple[float, float, float]:
     """(ratio, heartbeats per second, echoed messages per second), measured alternately."""
-    echo = await asyncio.to_thread(Running, "-c", ECHO, f"unix:{folder}/echo.sock")
+    echo = await asyncio.to_thread(an_echo, folder)
     rates = []
     for _ in range(ROUNDS):
         async with fakes.in_a_hurry():
@@ -143,28 +152,52 @@ async def _against_an_echo(folder: Path, fakes: Fakes) -> tuple[float, float, fl
 
 
 async def _echoed(address: str, streams: int) -> float:
-    """The rate of an echo server with the same number of streams, each on a channel of its own."""
+    """The rate of an echo server with the same number of streams."""
+    async with _talking(address, streams, pause=0.0) as echoed:
+        await asyncio.sleep(BURST_SECONDS / 2)
+        before = echoed()
+        await asyncio.sleep(BURST_SECONDS)
+        return (echoed() - before) / BURST_SECONDS
+
+
+async def _idle_echo(folder: Path, streams: int) -> tuple[float, float]:
+    """The cost of gRPC alone at the rate of heartbeats: (bytes of memory for each stream, share of a core)."""
+    echo = await asyncio.to_thread(an_echo, folder)
+    empty = echo.memory
+    async with _talking(f"unix:{folder}/echo.sock", streams, pause=HEARTBEAT_SECONDS):
+        await asyncio.sleep(SETTLE_SECONDS)
+        busy = echo.busy_seconds
+        await asyncio.sleep(IDLE_SECONDS)
+        found = (echo.memory - empty) / streams, (echo.busy_seconds - busy) / IDLE_SECONDS
+    echo.end()
+    return found
+
+
+@asynccontextmanager
+async def _talking(address: str, streams: int, pause: float) -> AsyncIterator[Callable[[], int]]:
+    """Streams to an echo server, each on a channel of its own. Yields a function that counts the answers so far."""
     heartbeat = wire.Up(heartbeat=wire.Heartbeat(seq=1)).SerializeToString()
     count = 0
 
-    async def talk() -> None:
+    async def talk(delay: float) -> None:
         nonlocal count
         async with aio.insecure_channel(address, options=OPTIONS) as channel:
             stream = channel.stream_stream("/Echo/Session")()
+            await asyncio.sleep(delay)
             while True:
                 await stream.write(heartbeat)
                 await stream.read()
                 count += 1
+                if pause:
+                    await asyncio.sleep(pause)
 
-    tasks = [asyncio.create_task(talk()) for _ in range(streams)]
-    await asyncio.sleep(BURST_SECONDS / 2)
-    before = count
-    await asyncio.sleep(BURST_SECONDS)
-    rate = (count - before) / BURST_SECONDS
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-    return rate
+    tasks = [asyncio.create_task(talk(pause * number / streams)) for number in range(streams)]
+    try:
+        yield lambda: count
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _measure_gets(folder: Path) -> tuple[list[float], threading.Event]:

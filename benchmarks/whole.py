@@ -16,8 +16,8 @@ from benchmarks.served import Burst, served
 from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 
 ROUNDS = 3
-SMALL_VCPU, VCPU = 1.2, 6.0
-"""Nodes with room for 10 jobs, and for some 60."""
+SMALL_VCPU, VCPU = 1.0, 6.0
+"""Nodes with room for 10 jobs, and for 60."""
 GROWTH = 10
 
 

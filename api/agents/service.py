@@ -143,6 +143,8 @@ class AgentService:
         if credentials is None and any(tls for _, tls in targets):
             raise AddressRefused("agents on other machines need TLS, and this server has no certificate")
         self._limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
+        self._connecting = anyio.CapacityLimiter(WRITES_AT_ONCE)
+        """Agents that come or go wait apart: behind thousands of them, connected nodes would count as silent."""
         self._heartbeats = HeartbeatBatch(lambda nodes: self._write(self._facts.heartbeats, nodes))
         self._reports = ReportBatch(lambda reports: self._write(self._facts.report_all, reports))
         self._late: set[str] = set()
@@ -205,7 +207,7 @@ class AgentService:
                 async with lock:
                     if self._connections.unregister(hello.node, stream):
                         log.info("node disconnected", node=hello.node)
-                        await self._write(self._facts.disconnected, hello.node)
+                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._connecting)
         if failures:
             raise failures[0]
 
@@ -221,7 +223,7 @@ class AgentService:
         raise StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, f"no hello within {HELLO_SECONDS:g} s")
 
     async def _welcome(self, hello: Hello) -> wire.Welcome:
-        match await to_thread.run_sync(self._facts.hello, hello, limiter=self._limiter):
+        match await to_thread.run_sync(self._facts.hello, hello, limiter=self._connecting):
             case NotKnown(text=text):
                 raise StreamEnded(grpc.StatusCode.UNAUTHENTICATED, text)
             case NotAllowed(text=text):

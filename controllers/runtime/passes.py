@@ -83,6 +83,7 @@ class Passes:
         self._environment = environment
         self._controllers = controllers
         self._together = together
+        self._started_at = started_at
         self._gather_seconds = gather_seconds
         self.epoch = SilenceBaseline(environment, started_at)
         self._patience = RetryingWriter(store, environment)
@@ -136,7 +137,7 @@ class Passes:
                 left -= len(keys)
                 for due in keys:
                     tx.now = self._environment.now()
-                    claim = queue.take(tx, due, token=self._environment.token, backoff=self._outcomes.backoff)
+                    claim = queue.take(tx, due, token=self._name_pass, backoff=self._outcomes.backoff)
                     if claim is not None:
                         self._run(tx, claim)
                     if self._environment.monotonic() - began > SLOW_SECONDS:
@@ -149,6 +150,10 @@ class Passes:
             self._rests_until = began + REST_SECONDS
             log.warning("no pass can run", error=f"{type(error).__name__}: {error}")
             raise
+
+    def _name_pass(self) -> str:
+        """The token of a claim without a lease only names its pass in the log: it needs no secret from the kernel."""
+        return f"{self._started_at}/{self.ran}"
 
     def _due_keys(self, tx: Tx, left: int) -> list[queue.Due]:
         """The next keys. Few at a time, since an urgent one may become due meanwhile."""

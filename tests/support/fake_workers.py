@@ -31,6 +31,7 @@ class Worker:
         self.manner = manner
         self.starts = 0
         self.instances: dict[str, wire.Instance] = {}
+        self._folders: dict[str, wire.JobFolder] = {}
         self._milli = int(vcpu * 1000)
         self._reports = 0
         self._up: asyncio.Queue[wire.Up] = asyncio.Queue()
@@ -46,6 +47,7 @@ class Worker:
             inventory=inventory,
             instances=self.instances.values(),
             report_seq=self._reports,
+            kept=self._folders.values(),
         )
 
     def say(self, up: wire.Up) -> None:
@@ -69,6 +71,7 @@ class Worker:
         if self.manner == "refuses":
             self.say(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=REFUSAL)))
             return
+        self._folders[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
         now = time.time()
         told = wire.Instance(
             job_uid=start.job_uid,

@@ -45,7 +45,7 @@ def amounts(
 
 
 def _reserved(name: str, allocations: Sequence[Allocation], now: float) -> int:
-    return peak([one.hold(getattr(one, name), now) for one in allocations], now, None)
+    return peak([one.hold(getattr(one, name), now) for one in allocations if getattr(one, name)], now, None)
 
 
 def rooms(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[Room, ...]:

@@ -1,0 +1,73 @@
+"""The work for one job or one node does not grow with the fleet. It is counted in calls, which no machine changes."""
+
+from __future__ import annotations
+
+import cProfile
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from benchmarks.one_thread import OneThread
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.resources.names import Ref
+from rmctl.store import queue, resources
+from tests.support.builders import a_bundle, a_job_entry
+
+FEW, MANY = 20, 200
+NODE = Ref("node", "node-0")
+
+
+def calls(work: Callable[[], object]) -> int:
+    """Of the second run: the first one fills caches."""
+    work()
+    profile = cProfile.Profile()
+    profile.runcall(work)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+def calls_of_pass(server: OneThread, ref: Ref, phase: str) -> int:
+    with server.store.read() as tx:
+        assert resources.get(tx, ref).status.phase == phase
+
+    def reconcile() -> None:
+        before = server.passes.ran
+        server.clock.time += 0.02
+        server.store.write(lambda tx: queue.enqueue(tx, ref))
+        assert server.passes.ran > before
+
+    return calls(reconcile)
+
+
+@pytest.fixture(scope="module")
+def counted(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, int]]:
+    return {nodes: _count(tmp_path_factory.mktemp("fleet"), nodes) for nodes in (FEW, MANY)}
+
+
+def _count(folder: Path, nodes: int) -> dict[str, int]:
+    with closing(OneThread(folder, nodes)) as server:
+        found = {"start": calls(lambda: server.run(1))}
+        huge = a_bundle(a_job_entry("j", requirements={"requiredCapacity": 100}), pool="default")
+        server.store.write(lambda tx: resources.create(tx, Ref("bundle", "huge", "default"), huge))
+        server.wait(1.0)
+        server.wait(1.0)
+        found["no place"] = calls_of_pass(server, Ref("job", "huge.primary.j", "default"), "pending")
+        server.wait(60.0)
+        server.wait(1.0)
+        found["outage"] = calls_of_pass(server, NODE, "silent")
+    return found
+
+
+@pytest.mark.parametrize("case", ["start", "no place", "outage"])
+def test_a_pass_makes_no_call_for_each_node(counted: dict[int, dict[str, int]], case: str) -> None:
+    assert counted[MANY][case] - counted[FEW][case] < MANY - FEW
+
+
+def test_a_start_of_the_server_does_not_parse_running_jobs(tmp_path: Path) -> None:
+    with closing(OneThread(tmp_path, nodes=1)) as server:
+        server.run(FEW)
+        profile = cProfile.Profile()
+        profile.runcall(Fleet(server.store).hydrate)
+    parsed = [entry.callcount for entry in profile.getstats() if entry.code is resources.resource_of.__code__]
+    assert parsed == [2], "the pool and its node"
