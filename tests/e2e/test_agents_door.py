@@ -13,7 +13,7 @@ import pytest
 from grpc import aio
 
 from rmctl.agent.server import connection
-from rmctl.api.agents.service import AgentService, bind, build, target
+from rmctl.api.agents.service import WRITES_AT_ONCE, AgentService, bind, build, target
 from rmctl.api.listeners import AddressRefused
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
@@ -69,6 +69,22 @@ async def status(channel: aio.Channel, *messages: bytes, metadata: Any = None) -
 async def still_answers(channel: aio.Channel) -> bool:
     call = AgentsStub(channel).Session(iter([a_hello("node-b")]))
     return bool((await call.read()).welcome.heartbeat_seconds)
+
+
+async def test_a_connected_node_is_heard_while_others_wait_to_connect(world: World):
+    async with a_channel(world) as channel:
+        connected = AgentsStub(channel).Session()
+        await connected.write(a_hello())
+        await connected.read()
+        world.facts.welcoming.clear()
+        try:
+            crowd = [AgentsStub(channel).Session(iter([a_hello(f"n{number}")])) for number in range(WRITES_AT_ONCE)]
+            await world.until(lambda _tx: len(world.facts.greeted) > len(crowd))
+            await connected.write(wire.Up(heartbeat=wire.Heartbeat(seq=7)))
+            assert (await connected.read()).ack.heartbeat == 7
+        finally:
+            world.facts.welcoming.set()
+        assert {await call.code() for call in crowd} == {grpc.StatusCode.UNAUTHENTICATED}
 
 
 @pytest.mark.req("B94")

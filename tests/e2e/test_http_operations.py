@@ -260,3 +260,11 @@ def test_a_queue_that_was_lost_is_rebuilt_from_what_is_stored(served: Served) ->
 def listed(served: Served, kind: str) -> list[Any]:
     found: list[Any] = served.get(f"{kind}s")["items"]
     return found
+
+
+def test_the_audit_of_records_compares_the_memory_of_the_server(served: Served) -> None:
+    made = served.store.write(lambda tx: resources.create(tx, BUNDLE, a_bundle()))
+    assert served.get("audit/records")["findings"] == []
+    with served.store.transaction() as past_the_writer:
+        resources.replace(past_the_writer, made, annotations={"note": "new"})
+    assert [(one["kind"], one["where"]) for one in served.get("audit/records")["findings"]] == [("memory", "bundle/ch-1")]

@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, replace
@@ -60,8 +61,15 @@ class Watched(AgentFacts):
         self.beats = 0
         self.full = False
         """Whether the disk refuses writes."""
+        self.greeted: list[str] = []
+        self.welcoming = threading.Event()
+        """Hellos wait until it is set."""
+        self.welcoming.set()
 
     def hello(self, hello: Any) -> Any:
+        self.greeted.append(hello.node)
+        self._ring()
+        self.welcoming.wait()
         answer = super().hello(hello)
         self._ring()
         return answer

@@ -10,9 +10,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from sqlalchemy import event
 
+from benchmarks.floor import measure_floor
 from benchmarks.one_thread import OneThread
-from rmctl.store import changes
+from rmctl.resources.records.agent_report import LogTail
+from rmctl.store import changes, nodes
 
 JOBS = 20
 
@@ -37,4 +40,22 @@ def test_a_job_costs_four_passes_and_few_statements(way: OneThread) -> None:
         revisions = changes.head(tx) - revisions
     assert way.phases() == {"running": 2 * JOBS}
     assert (way.store.writer.commits - commits, (way.passes.ran - passes) / JOBS, revisions / JOBS) == (3, 4, 13)
-    assert len(statements) / JOBS < 63
+    assert len(statements) / JOBS < 62
+
+
+def test_no_statement_of_frequent_work_is_built_on_the_spot(way: OneThread) -> None:
+    """Such a statement takes fifty times as long as a prepared one."""
+    built: list[str] = []
+    event.listen(way.store.engine, "before_cursor_execute", lambda _c, _cursor, sql, *_: built.append(sql))
+    way.run(1)
+    way.wait(1.0)
+    way.facts.heartbeats(["node-0"])
+    with way.store.read() as tx:
+        assert changes.since(tx, 0, kind="job", project="default")
+        instance = nodes.list_instances(tx)[0]
+    way.facts.log_tail("node-0", LogTail(instance.uid, instance.id, 1, b"output", False, way.clock.time))
+    assert built == []
+
+
+def test_the_floor_of_the_benchmark_runs_all_statements_of_a_job() -> None:
+    assert 55 < measure_floor(batches=1).statements < 62

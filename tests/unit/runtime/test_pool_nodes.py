@@ -1,0 +1,42 @@
+"""The index of silent nodes gives the same answer as a walk through the pool."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rmctl.controllers.node_loss import RECENT_SECONDS, mass_failure
+from rmctl.controllers.runtime.pool_nodes import PoolNodes
+from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
+from rmctl.resources.names import Ref
+
+NOW = 1000.0
+NAMES = st.sampled_from("abcd")
+STATUSES = (
+    NodeStatus(phase="running"),
+    NodeStatus(phase="silent"),
+    NodeStatus(phase="lost", lost_at=NOW),
+    NodeStatus(phase="lost", lost_at=NOW - RECENT_SECONDS),
+    NodeStatus(phase="lost", lost_at=NOW, given_up=True),
+)
+
+
+def a_node(name: str, pool: str, status: NodeStatus) -> Node:
+    return Node(Ref("node", name), name, 1, 1, NodeSpec(pool=pool), status)
+
+
+@given(st.lists(NAMES | st.builds(a_node, NAMES, st.sampled_from("pq"), st.sampled_from(STATUSES)), min_size=6))
+def test_after_any_writes_and_deletions(steps: list[Node | str]) -> None:
+    index, nodes = PoolNodes(), dict[str, Node]()
+    for step in steps:
+        if isinstance(step, str):
+            index.drop(step)
+            nodes.pop(step, None)
+        else:
+            index.put(step)
+            nodes[step.name] = step
+    for node in nodes.values():
+        pool = tuple(one for _, one in sorted(nodes.items()) if one.spec.pool == node.spec.pool)
+        found, walked = index.silence_around(node, NOW), mass_failure(pool, NOW)
+        assert (found.nodes, set(found.names)) == (walked.nodes, set(walked.names) - {node.name})
+        assert index.list_all(node.spec.pool) == pool

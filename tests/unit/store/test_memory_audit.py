@@ -1,0 +1,67 @@
+"""The memory audit finds each kind of value that the writer keeps and that differs from the database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import delete, update
+
+from benchmarks.one_thread import OneThread
+from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Effect
+from rmctl.store import effects, resources
+from rmctl.store.db import tables
+from rmctl.store.maintenance import memory_audit
+from rmctl.store.store import Store
+from tests.support.builders import a_pool
+
+JOB = Ref("job", "b0.primary.j", "default")
+
+
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[OneThread]:
+    with closing(OneThread(tmp_path, nodes=1)) as made:
+        made.run(1)
+        yield made
+
+
+def differing(store: Store) -> list[str]:
+    """Resources by name, and lists by their table."""
+    return sorted(finding.where.partition(" of ")[0] for finding in memory_audit.verify(store))
+
+
+def test_a_server_at_work_has_no_findings(server: OneThread) -> None:
+    effect = Effect("Other", "other/1", "nobody", {"pair": (1, 2)})
+    server.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
+    assert differing(server.store) == []
+
+
+@pytest.mark.parametrize(
+    ("change", "found"),
+    [
+        (update(tables.allocations).values(cores=9), ["allocations"]),
+        (update(tables.instances).values(state="exited"), ["instances"]),
+        (update(tables.effects).values(request="{}"), ["effects"]),
+        (update(tables.effects).values(request="{"), ["effects"]),
+        (update(tables.node_facts).values(boot_id="other"), ["node_facts"]),
+        (delete(tables.labels), ["labelled"]),
+        (update(tables.resources).values(owner=None), [str(JOB), "owned"]),
+    ],
+)
+def test_a_row_that_another_program_has_changed_is_found(server: OneThread, change: Any, found: list[str]) -> None:
+    with server.store.transaction() as tx:
+        tx.write(change)
+    assert differing(server.store) == found
+
+
+def test_resources_that_the_writer_takes_for_missing_are_found_in_all_parts(server: OneThread) -> None:
+    refs = [Ref("pool", f"p{number:03}") for number in range(memory_audit.AT_ONCE + 1)]
+    server.store.write(lambda tx: [resources.find(tx, ref) for ref in refs])
+    with server.store.transaction() as tx:
+        for ref in refs:
+            resources.create(tx, ref, a_pool())
+    assert differing(server.store) == list(map(str, refs))
