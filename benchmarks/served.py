@@ -15,8 +15,10 @@ import psutil
 
 from rmctl.api.http.resources.batch import MAX_DOCUMENTS
 from rmctl.resources.canonical_json import Document
-from tests.support.builders import a_bundle, a_job_entry
-from tests.support.fake_agents import HEARTBEAT_SECONDS, prepare_folder
+from rmctl.resources.instants import instant
+from rmctl.resources.kinds.pool import Disconnect
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.fake_agents import prepare_folder
 from tests.support.fake_workers import Workers
 from tests.support.fleet import Fleet, a_fleet
 
@@ -57,14 +59,21 @@ class Served:
         self._database = database
         self.jobs = 0
 
-    async def burst(self, jobs: int) -> Burst:
-        """Apply so many bundles of one job, and wait until all jobs run."""
-        spec = a_bundle(a_job_entry("j", requirements={"requiredCapacity": SHARE}), pool="default")
-        items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(jobs)]
+    async def apply(self, items: list[Document]) -> None:
+        for first in range(0, len(items), MAX_DOCUMENTS):
+            manifest = json.dumps({"kind": "List", "items": items[first : first + MAX_DOCUMENTS]})
+            ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=manifest)
+            assert ran.code == 0, ran.err
+
+    async def burst(self, jobs: int, in_bundle: int = 1) -> Burst:
+        """Apply bundles with so many jobs in all, and wait until they run."""
+        entries = (a_job_entry(f"j{number}", requirements={"requiredCapacity": SHARE}) for number in range(in_bundle))
+        spec = a_bundle(*entries, pool="default")
+        items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(0, jobs, in_bundle)]
         self.jobs += jobs
         revision = self._value("SELECT max(revision) FROM changes")
         async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._apply(items))
+            tasks.create_task(self.apply(items))
             busy = self._busy_seconds()
             first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
             while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
@@ -97,6 +106,15 @@ class Served:
         assert counts == (self.jobs, self.jobs), f"{counts} starts and instances of {self.jobs} jobs"
         return found
 
+    async def lose_node(self) -> float:
+        """Cut off the node that has all jobs. Returns the seconds from its loss until they run on others."""
+        (node,) = (name for name, agent in self._workers.workers.items() if agent.instances)
+        revision = self._value("SELECT max(revision) FROM changes")
+        await self._workers.cut(node)
+        _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), LONGEST_SECONDS)
+        lost_at = "SELECT json_extract(status, '$.lostAt') FROM resources WHERE kind = 'node' AND name = ?"
+        return running - instant(self._value(lost_at, node))
+
     async def settle(self) -> None:
         """Wait until the figures of nodes and pools have followed."""
         await asyncio.sleep(SETTLE_SECONDS)
@@ -107,24 +125,18 @@ class Served:
         while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
             await asyncio.sleep(LOOK_SECONDS)
 
-    async def _follow(self, revision: int, jobs: int) -> tuple[float, float]:
-        """When so many jobs had got a node since the revision, and when they ran, in unix seconds."""
+    async def _follow(self, revision: int, jobs: int, but: str = "") -> tuple[float, float]:
+        """When so many jobs had got a node other than `but` since the revision, and when they ran, in unix seconds."""
         placed, running, placed_at = set[str](), set[str](), 0.0
         while len(running) < jobs:
             await asyncio.sleep(LOOK_SECONDS)
             rows = self._database.execute(JOB_CHANGES, (revision,)).fetchall()
             revision = rows[-1][0] if rows else revision
-            placed |= {uid for _, uid, node, _ in rows if node}
-            running |= {uid for _, uid, _, phase in rows if phase == "running"}
+            placed |= {uid for _, uid, node, _ in rows if node and node != but}
+            running |= {uid for _, uid, node, phase in rows if phase == "running" and node != but}
             if not placed_at and len(placed) >= jobs:
                 placed_at = time.time()
         return placed_at, time.time()
-
-    async def _apply(self, items: list[Document]) -> None:
-        for first in range(0, len(items), MAX_DOCUMENTS):
-            manifest = json.dumps({"kind": "List", "items": items[first : first + MAX_DOCUMENTS]})
-            ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=manifest)
-            assert ran.code == 0, ran.err
 
     def _value(self, sql: str, *arguments: object) -> Any:
         return self._database.execute(sql, arguments).fetchall()[0][0]
@@ -135,8 +147,8 @@ class Served:
 
 
 @asynccontextmanager
-async def served(nodes: int, vcpu: float) -> AsyncIterator[Served]:
-    """A server at rest with so many connected nodes of this size."""
+async def served(nodes: int, vcpu: float, disconnect: Document | None = None) -> AsyncIterator[Served]:
+    """A server at rest with so many connected nodes of this size. `disconnect` is that of their pool."""
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     names = [f"node-{number}" for number in range(nodes)]
@@ -144,10 +156,12 @@ async def served(nodes: int, vcpu: float) -> AsyncIterator[Served]:
         prepare_folder(fleet.folder, names)
         pid = (await asyncio.to_thread(fleet.server)).popen.pid
         address, manners = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
-        workers = Workers(address, manners, vcpu=vcpu, heartbeat=HEARTBEAT_SECONDS)
+        workers = Workers(address, manners, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).beat_seconds)
         with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
+            server = Served(fleet, pid, workers, database)
+            if disconnect is not None:
+                await server.apply([document("pool", "default", {**a_pool(), "disconnect": disconnect})])
             async with workers.running():
-                server = Served(fleet, pid, workers, database)
                 await server.settle()
                 yield server
 

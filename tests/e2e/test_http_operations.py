@@ -267,4 +267,6 @@ def test_the_audit_of_records_compares_the_memory_of_the_server(served: Served) 
     assert served.get("audit/records")["findings"] == []
     with served.store.transaction() as past_the_writer:
         resources.replace(past_the_writer, made, annotations={"note": "new"})
-    assert [(one["kind"], one["where"]) for one in served.get("audit/records")["findings"]] == [("memory", "bundle/ch-1")]
+    assert [(one["kind"], one["where"]) for one in served.get("audit/records")["findings"]] == [
+        ("memory", "bundle/ch-1")
+    ]
