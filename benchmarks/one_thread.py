@@ -67,7 +67,7 @@ class Inbox(NamedTuple):
 class OneThread:
     """A server whose agents answer all orders together. Equal calls run the same statements."""
 
-    def __init__(self, folder: Path, nodes: int = NODES) -> None:
+    def __init__(self, folder: Path, nodes: int = NODES, together: int = 10**6) -> None:
         clock = self.clock = Stepped()
         self.store = Store.open(folder, clock)
         names = [f"node-{number}" for number in range(nodes)]
@@ -79,7 +79,7 @@ class OneThread:
             self.fleet,
             clock,
             {one.kind: one for one in CONTROLLERS},
-            together=10**6,
+            together=together,
             gather_seconds=GATHER_SECONDS,
             started_at=clock.time,
         )

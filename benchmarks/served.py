@@ -39,6 +39,10 @@ class Burst(NamedTuple):
     placed: float
     running: float
     busy_seconds: float
+    loop_seconds: float
+    """The part of it in the thread of the event loop."""
+    kernel_seconds: float
+    """The part of it in the kernel, of all threads."""
 
 
 class Restart(NamedTuple):
@@ -74,15 +78,15 @@ class Served:
         revision = self._value("SELECT max(revision) FROM changes")
         async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
             tasks.create_task(self.apply(items))
-            busy = self._busy_seconds()
+            before = self._times()
             first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
             while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
                 await asyncio.sleep(LOOK_SECONDS)
             placed, running = await self._follow(revision, jobs)
             await self._until_none_is_due()
-        busy = self._busy_seconds() - busy
+        each = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
         await self.settle()
-        return Burst(jobs / (placed - began), jobs / (running - began), busy / jobs)
+        return Burst(jobs / (placed - began), jobs / (running - began), *each)
 
     async def idle(self, seconds: float) -> float:
         """The share of a core that the server uses during this time."""
@@ -140,6 +144,11 @@ class Served:
 
     def _value(self, sql: str, *arguments: object) -> Any:
         return self._database.execute(sql, arguments).fetchall()[0][0]
+
+    def _times(self) -> tuple[float, float, float]:
+        """Processor time so far: (all, of the event loop, in the kernel)."""
+        (loop,) = (thread for thread in self.process.threads() if thread.id == self.process.pid)
+        return self._busy_seconds(), loop.user_time + loop.system_time, self.process.cpu_times().system
 
     def _busy_seconds(self) -> float:
         times = self.process.cpu_times()

@@ -52,6 +52,8 @@ def _rates(burst: Burst, nodes: int, floor: Floor) -> Iterator[Figure]:
     each = burst.busy_seconds * 1000
     text = f"{each:.2f} ms a job on {nodes:,} nodes, {burst.busy_seconds / floor.busy_seconds:.1f} × the floor"
     yield Figure("processor time", text, "≤ 1.5 ms", each <= 1.5)
+    text = f"{burst.loop_seconds * 1000:.2f} ms in the event loop, {burst.kernel_seconds * 1000:.2f} ms in the kernel"
+    yield Figure("  of that", text, "", None)
 
 
 async def _at_rest(nodes: int, jobs: int) -> list[Figure]:

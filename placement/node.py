@@ -107,10 +107,8 @@ class NodeView:
 
     def _count_claims(self) -> None:
         claims = [*self.claims.values(), *self.awaited()]
-        timed = any(claim.timed for claim in claims)
-        used = NOTHING
-        for claim in claims:
-            used = used.plus(claim.amounts)
+        timed = any(claim.start is not None or claim.end is not None for claim in claims)
+        used = Amounts(*map(sum, zip(NOTHING, *[claim.amounts for claim in claims], strict=True)))
         put = object.__setattr__
         put(self, "used", _held(claims, None, None) if timed else used)
         put(self, "taken_ports", frozenset(port for claim in claims for port in claim.ports))

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cache
 from typing import Literal
 
-from sqlalchemy import delete, func, insert, select
+from sqlalchemy import bindparam, delete, func, insert, select
 
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
-from rmctl.store.db.statements import prepared
+from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import changes
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import RevisionAdded
@@ -69,11 +70,8 @@ def since(
     tx: Tx, revision: int, *, kind: str | None = None, project: str | None = None, limit: int = 500
 ) -> tuple[Change, ...]:
     """The first `limit` revisions after `revision`, in order."""
-    statement = select(changes).where(changes.c.revision > revision).order_by(changes.c.revision).limit(limit)
-    if kind is not None:
-        statement = statement.where(changes.c.kind == kind)
-    if project is not None:
-        statement = statement.where(changes.c.project == project)
+    statement = _since(of_kind=kind is not None, of_project=project is not None)
+    rows = tx.execute(statement, {"r": revision, "k": kind, "p": project, "limit": limit}).all()
     return tuple(
         Change(
             row.revision,
@@ -82,8 +80,19 @@ def since(
             row.uid,
             _document(tx, row.document, row.revision),
         )
-        for row in tx.execute(statement)
+        for row in rows
     )
+
+
+@cache
+def _since(*, of_kind: bool, of_project: bool) -> Statement:
+    """Each open watch runs one of these after each commit."""
+    query = select(changes).where(changes.c.revision > bindparam("r"))
+    if of_kind:
+        query = query.where(changes.c.kind == bindparam("k"))
+    if of_project:
+        query = query.where(changes.c.project == bindparam("p"))
+    return prepared(query.order_by(changes.c.revision).limit(bindparam("limit")))
 
 
 def compact(tx: Tx, keep: int, most: int | None = None) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection
 from dataclasses import dataclass
+from json.encoder import encode_basestring
 from typing import Any
 
 from sqlalchemy import Row, and_, bindparam, case, delete, func, insert, or_, select, update
@@ -55,6 +56,7 @@ _known = prepared(
 """The row of an equal event, and how many rows there are."""
 _by_id = prepared(select(table).where(table.c.id == bindparam("i")))
 _insert = prepared(insert(table))
+_delete = prepared(delete(table).where(table.c.id == bindparam("i")))
 _raise_count = prepared(update(table).where(table.c.id == bindparam("b_id")))
 _newest = select(table).order_by(table.c.last_at.desc(), table.c.id.desc())
 _surplus_of = (
@@ -142,7 +144,7 @@ def _append(
     at = rfc3339(tx.now)
     begun = at if first == tx.now else rfc3339(first)
     about, kind, name, message, sort = map(
-        canonical, (shown(ref.kind, ref.name), ref.kind, ref.name, event.message, event.type)
+        encode_basestring, (shown(ref.kind, ref.name), ref.kind, ref.name, event.message, event.type)
     )
     text = (
         f'{{"count":{count},"firstAt":"{begun}","for":{about},"kind":{kind},"lastAt":"{at}","message":{message},'
@@ -193,9 +195,9 @@ def _trim(tx: Tx, uid: str, event: Event) -> None:
         rows = tx.execute(_surplus_audit, {"u": uid, "keep": _most(event)})
     else:
         rows = tx.execute(_surplus, {"u": uid, "s": event.severity, "keep": _most(event)})
-    surplus = [row.id for row in rows]
+    surplus = [{"i": row.id} for row in rows]
     if surplus:
-        tx.write(delete(table).where(table.c.id.in_(surplus)))
+        tx.write(_delete, surplus)
 
 
 def _read(row: Row[Any]) -> EventRecord:

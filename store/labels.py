@@ -27,6 +27,13 @@ def list_name(kind: str, key: str, value: str) -> str:
     return f"{kind} {key}={value}"
 
 
+def parse_list_name(name: str) -> tuple[str, str, str]:
+    """(kind, key, value)"""
+    kind, _, label = name.partition(" ")
+    key, _, value = label.partition("=")
+    return kind, key, value
+
+
 def select_labelled(resources: Table) -> Select[Any]:
     """A query for the resources of kind :k with label :l = :v, by name."""
     return (

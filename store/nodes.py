@@ -84,6 +84,12 @@ _drop_instances = prepared(delete(instances).where(instances.c.uid == bindparam(
 _drop_instance = prepared(
     delete(instances).where(instances.c.uid == bindparam("b_uid"), instances.c.id == bindparam("b_id"))
 )
+_tails_of = select(log_tails).where(log_tails.c.uid == bindparam("u")).order_by(log_tails.c.at.desc())
+_tails = prepared(_tails_of)
+_tail_names = prepared(_tails_of.with_only_columns(log_tails.c.instance))
+_drop_tail = prepared(
+    delete(log_tails).where(log_tails.c.uid == bindparam("u"), log_tails.c.instance == bindparam("i"))
+)
 _drop_tails = prepared(delete(log_tails).where(log_tails.c.uid == bindparam("u")))
 _put_tail = insert(log_tails)
 _upsert_tail = prepared(
@@ -139,9 +145,10 @@ def newly_silent(tx: Tx, *, after: float, until: float, started: float) -> tuple
     return tuple(row.node for row in rows)
 
 
-def heartbeat(tx: Tx, node: str) -> None:
-    """Record a heartbeat at the time of the server. Changes no revision and wakes no key."""
-    tx.write(_update_facts, {"b_node": node, "last_heartbeat": tx.now, "connected": 1})
+def heartbeat(tx: Tx, *beating: str) -> None:
+    """Record a heartbeat of each node at the time of the server. Changes no revision and wakes no key."""
+    if beating:
+        tx.write(_update_facts, [{"b_node": node, "last_heartbeat": tx.now, "connected": 1} for node in beating])
 
 
 def set_connected(tx: Tx, node: str, connected: bool) -> None:
@@ -216,13 +223,13 @@ def put_log_tail(tx: Tx, tail: LogTail) -> None:
             "at": tail.at,
         },
     )
-    kept = [kept.instance for kept in list_log_tails(tx, tail.uid)[:KEEP_TAILS]]
-    tx.write(delete(log_tails).where(log_tails.c.uid == tail.uid, log_tails.c.instance.not_in(kept)))
+    for old in tx.execute(_tail_names, {"u": tail.uid}).all()[KEEP_TAILS:]:
+        tx.write(_drop_tail, {"u": tail.uid, "i": old.instance})
 
 
 def list_log_tails(tx: Tx, uid: str) -> tuple[LogTail, ...]:
     """The log tails of a job, newest first."""
-    rows = tx.execute(select(log_tails).where(log_tails.c.uid == uid).order_by(log_tails.c.at.desc()))
+    rows = tx.execute(_tails, {"u": uid})
     return tuple(
         LogTail(row.uid, row.instance, row.attempt, bytes(row.text), bool(row.truncated), row.at) for row in rows
     )

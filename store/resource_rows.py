@@ -13,6 +13,7 @@ from sqlalchemy import bindparam, or_, select, update
 
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
 from rmctl.resources.wire import status_document, wire_text
@@ -42,6 +43,9 @@ _uid = prepared(
         resources.c.kind == bindparam("k"), resources.c.project == bindparam("p"), resources.c.name == bindparam("n")
     )
 )
+_jobs = select(resources).where(resources.c.kind == "job")
+_all_jobs = prepared(_jobs.order_by(resources.c.project, resources.c.name))
+_job = prepared(_jobs.where(resources.c.uid == bindparam("u")))
 _last = prepared(
     select(changes.c.document)
     .where(changes.c.uid == bindparam("u"), changes.c.kind == bindparam("k"))
@@ -193,12 +197,32 @@ def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T,
     return tuple(found)
 
 
+def list_pending_jobs(tx: Tx) -> tuple[AnyResource, ...]:
+    """The pending jobs of all pools, by project and name. Others are only verified: raises Corrupt."""
+    return tuple(resource_of(row) for row in tx.execute(_all_jobs) if _is_pending(verified(row)))
+
+
+def _is_pending(row: Any) -> bool:
+    return json.loads(row.status).get("phase") in (None, "pending")
+
+
+def find_job_status(tx: Tx, uid: str) -> JobStatus | None:
+    """Without the spec, which takes most of the time to parse. Raises Corrupt."""
+    row = tx.execute(_job, {"u": uid}).first()
+    return None if row is None else JobStatus.model_validate_json(verified(row).status)
+
+
+def find_uid(tx: Tx, ref: Ref) -> str | None:
+    uid: str | None = tx.execute(_uid, {"k": ref.kind, "p": ref.project, "n": ref.name}).scalar_one_or_none()
+    return uid
+
+
 def repair_rows(tx: Tx, ref: Ref) -> None:
     """Make a corrupt row, and those of its children, readable again, so that the resource can be deleted.
 
     Unreadable fields are reset. Raises Corrupt if the spec is unreadable in the row and in the log of changes.
     """
-    uid = tx.execute(_uid, {"k": ref.kind, "p": ref.project, "n": ref.name}).scalar_one_or_none()
+    uid = find_uid(tx, ref)
     for row in tx.execute(_family, {"u": uid}).all() if uid else ():
         if checksum(row._mapping) != row.checksum:
             values = _salvaged(tx, row)

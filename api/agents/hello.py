@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
-from rmctl.api.agents.instances import put_instance, put_newer, standing, wake_job
+from rmctl.api.agents.instances import Standing, put_instance, put_newer, standing, wake_job
 from rmctl.api.agents.join import Identified, NotAllowed, NotKnown, identify
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
-from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
-from rmctl.store import events, nodes, pauses, queue, resources
+from rmctl.store import events, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx
 
@@ -137,10 +136,13 @@ def _store_instances(tx: Tx, hello: Hello, missing_reason: str) -> tuple[str, ..
         if instance.alive and key not in reported and instance.id not in orphans:
             put_instance(tx, replace(instance, state="exited", reason=missing_reason, at=max(instance.at, tx.now)))
     superseded = []
+    claimed = {(claim.uid, claim.instance) for claim in ledger.list_allocations(tx, node=hello.node)}
     for instance in hello.instances:
-        found = standing(tx, hello.node, instance.uid, instance.id)
+        key = instance.uid, instance.id
+        known = stored.get(key)
+        found = standing(tx, hello.node, *key) if known is None else Standing(known, ours=True, claimed=key in claimed)
         if found.ours:
-            put_newer(tx, instance, stored.get((instance.uid, instance.id)))
+            put_newer(tx, instance, known)
         if instance.alive and not (found.ours and found.claimed and _is_wanted(tx, instance)):
             superseded.append(instance.id)
             wake_job(tx, instance.uid)
@@ -157,21 +159,21 @@ def _find_own_orphans(tx: Tx, hello: Hello, stored: Iterable[Instance]) -> froze
 
 def _is_wanted(tx: Tx, instance: Instance) -> bool:
     """Whether its job wants it: it is the current instance or a part of a move."""
-    job = resources.by_uid(tx, instance.uid)
-    if not isinstance(job, Job):
+    status = resource_rows.find_job_status(tx, instance.uid)
+    if status is None:
         return False
-    move = job.status.move
+    move = status.move
     moving = () if move is None or move.over else (move.source, move.target)
-    return job.status.instance_id in (None, instance.id) or instance.id in moving
+    return status.instance_id in (None, instance.id) or instance.id in moving
 
 
 def _sort_folders(tx: Tx, folders: Iterable[JobFolder]) -> tuple[tuple[str, ...], tuple[JobFolder, ...]]:
     """(uids of the existing jobs behind the folders, folders whose job was deleted)."""
     kept_jobs, stale = [], []
     for folder in folders:
-        job = resources.find(tx, Ref("job", folder.job, folder.project))
-        if job is None or folder.uid not in ("", job.uid):
+        uid = resource_rows.find_uid(tx, Ref("job", folder.job, folder.project))
+        if uid is None or folder.uid not in ("", uid):
             stale.append(folder)
         else:
-            kept_jobs.append(job.uid)
+            kept_jobs.append(uid)
     return tuple(kept_jobs), tuple(stale)

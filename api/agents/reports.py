@@ -163,18 +163,23 @@ class AgentFacts:
 
 
 def _store_reports(tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
-    return [_store_report(tx, report) for report in reports]
+    """The reports of one node. Those with a number that was stored before are ignored."""
+    facts = nodes.facts(tx, reports[0].node)
+    if facts is None:
+        return [None] * len(reports)
+    answers, newest = [], facts.report_seq
+    for node, seq, instance in reports:
+        answers.append(_store_report(tx, node, instance) if seq > newest else None)
+        newest = max(newest, seq)
+    if newest > facts.report_seq:
+        nodes.set_report_seq(tx, facts.node, newest)
+    return answers
 
 
-def _store_report(tx: Tx, report: Report) -> StopJob | None:
-    node, seq, instance = report
-    facts = nodes.facts(tx, node)
-    if facts is None or seq <= facts.report_seq:
-        return None
+def _store_report(tx: Tx, node: str, instance: Instance) -> StopJob | None:
     found = standing(tx, node, instance.uid, instance.id)
     if found.ours:
         put_newer(tx, instance, found.known)
-    nodes.set_report_seq(tx, node, seq)
     may_run = not instance.alive or (found.ours and found.claimed)
     return None if may_run or pauses.find_hold(tx) is not None else stop_stray(instance.id)
 
@@ -205,8 +210,8 @@ def _store_notice(tx: Tx, node: str, document: Document) -> None:
 
 
 def _store_heartbeats(tx: Tx, beating: Sequence[str], quiet: frozenset[str]) -> None:
+    nodes.heartbeat(tx, *beating)
     for node in beating:
-        nodes.heartbeat(tx, node)
         if node in quiet:
             _wake_node(tx, node)
 

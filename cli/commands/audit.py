@@ -28,8 +28,8 @@ def audit(
 
     `capacity` adds up the claims on every node and compares them with the jobs that the nodes report, and the nodes
     with the machines that clouds list; machines that have ended or lost their node are put right. `verify` reads back
-    the whole database: its structure, the checksum of every resource, and the change log. Exits 1 if `verify` finds an
-    error.
+    the whole database: its structure, the checksum of every resource, and the change log; then it compares the rows
+    with those that the server keeps in memory. Exits 1 if `verify` finds an error.
     """
     session: Session = context.obj
     form = session.output("json", "yaml")

@@ -24,7 +24,7 @@ from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.machine import NewMachine
-from rmctl.store import changes, nodes, resources
+from rmctl.store import changes, nodes, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import (
@@ -173,7 +173,7 @@ class Fleet:
             self._show(node.name)
         for allocation in ledger.list_allocations(tx):
             self.view.put_claim(claim_of(allocation))
-        for job in (*resources.list_all(tx, "job"), *resources.list_all(tx, "reservation")):
+        for job in (*resource_rows.list_pending_jobs(tx), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._job(job)
 

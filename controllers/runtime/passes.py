@@ -54,6 +54,8 @@ SLOW_SECONDS = 0.05
 """After this long a transaction ends, so that other writes do not wait."""
 GATHER_SECONDS = 0.01
 """For this long after a batch of passes a server gathers the work of the next one."""
+BACKLOG_SECONDS = 0.001
+"""The same if the batch has left keys due: just long enough for others to get the lock of the writer."""
 POLL_SECONDS = 5.0
 REST_SECONDS = 1.0
 """How long no pass runs after the database has refused to store one."""
@@ -164,7 +166,9 @@ class Passes:
         """Let the dispatcher look again when to begin the next transaction."""
         self._next_due = math.inf if next_due is None else next_due
         now = self._environment.monotonic()
-        self._rests_until, self._poll_at = now + self._gather_seconds, now + POLL_SECONDS
+        backlog = self._next_due <= self._environment.now()
+        rest = min(self._gather_seconds, BACKLOG_SECONDS) if backlog else self._gather_seconds
+        self._rests_until, self._poll_at = now + rest, now + POLL_SECONDS
         self._signal.set()
 
     def _dispatch(self) -> None:

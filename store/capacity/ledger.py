@@ -68,6 +68,7 @@ _add_rollup = prepared(
         },
     )
 )
+_rollup = prepared(select(pool_rollup).where(pool_rollup.c.pool == bindparam("p")))
 _blocks = prepared(select(node_blocks).where(node_blocks.c.node == bindparam("n")).order_by(node_blocks.c.since))
 _barred = prepared(
     select(node_blocks.c.reason)
@@ -269,7 +270,7 @@ def block_rows(tx: Tx, node: str) -> tuple[Row[Any], ...]:
 
 def rollup(tx: Tx, pool: str) -> dict[str, tuple[int, int]]:
     """The amounts of a pool: resource to (claimable, claimed)."""
-    rows = tx.execute(select(pool_rollup).where(pool_rollup.c.pool == pool))
+    rows = tx.execute(_rollup, {"p": pool})
     return {row.resource: (row.capacity, row.allocated) for row in rows}
 
 

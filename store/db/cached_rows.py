@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from typing import Any
 
 MOST = 4096
@@ -25,8 +25,8 @@ class CachedRows:
 
     def __init__(self, most: int = MOST) -> None:
         self._most = most
-        self._lists: defaultdict[str, dict[str, Any]] = defaultdict(dict)
-        """By table and owner."""
+        self._lists: defaultdict[str, OrderedDict[str, Any]] = defaultdict(OrderedDict)
+        """By table and owner. A plain dict would search for its oldest entry past all that were dropped."""
         self._put: list[tuple[str, str]] = []
         """What was put since the transaction began."""
 
@@ -34,12 +34,16 @@ class CachedRows:
         """None if the rows are not known."""
         return self._lists[table].get(owner)
 
+    def list_keys(self) -> list[tuple[str, str]]:
+        """The table and the owner of each list."""
+        return [(table, owner) for table, lists in self._lists.items() for owner in lists]
+
     def put(self, table: str, owner: str, rows: Any) -> None:
         self._put.append((table, owner))
         lists = self._lists[table]
         lists[owner] = rows
         if len(lists) > self._most:
-            del lists[next(iter(lists))]
+            lists.popitem(last=False)
 
     def drop(self, table: str, owner: str) -> None:
         self._lists[table].pop(owner, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Any
 
 from rmctl.resources.names import Ref
@@ -21,7 +22,7 @@ class Kept:
 
     def __init__(self, most: int = MOST) -> None:
         self._most = most
-        self._resources: dict[Ref, Resource[Any, Any]] = {}
+        self._resources: OrderedDict[Ref, Resource[Any, Any]] = OrderedDict()
         self._refs: dict[str, Ref] = {}
         self._changed: list[Ref] = []
         self._missing: set[Ref] = set()
@@ -38,6 +39,10 @@ class Kept:
     def by_uid(self, uid: str) -> Resource[Any, Any] | None:
         ref = self._refs.get(uid)
         return None if ref is None else self._resources[ref]
+
+    def list_refs(self) -> list[Ref]:
+        """The resources that are kept, and those that are known to be missing."""
+        return sorted((*self._resources, *self._missing))
 
     def is_missing(self, ref: Ref) -> bool:
         """Whether it is known that there is no such resource."""

@@ -25,6 +25,7 @@ class Finding(NamedTuple):
     - row: a resource does not match its checksum
     - reference: a row refers to a row that does not exist
     - log: a resource differs from its newest change
+    - memory: a value that the server keeps differs from its row
     """
 
     kind: str

@@ -18,7 +18,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.store import pauses
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import capacity_audit, integrity
+from rmctl.store.maintenance import capacity_audit, integrity, memory_audit
 
 
 class HoldRoutes:
@@ -78,8 +78,15 @@ class HoldRoutes:
         return messages.json_response(await self._threads.read(lambda tx: self._capacity_audit(tx, compared)))
 
     async def audit_records(self, _request: Request) -> Response:
-        """Read every stored record in one snapshot, and report those that are corrupt or contradict others."""
-        return messages.json_response(await self._threads.read(_record_audit))
+        """Read every stored record in one snapshot, and report those that are corrupt or contradict others.
+
+        A database without findings is then compared with the memory of the server.
+        """
+        report = await self._threads.read(_record_audit)
+        if not report["findings"]:
+            differing = await asyncio.to_thread(memory_audit.verify, self._services.store)
+            report["findings"] = [finding.document() for finding in differing]
+        return messages.json_response(report)
 
     def _capacity_audit(self, tx: Tx, machines: Sequence[capacity_audit.Finding]) -> Document:
         found = (*capacity_audit.audit(tx, self._services.strays()), *machines)

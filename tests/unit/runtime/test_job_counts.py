@@ -14,8 +14,10 @@ from sqlalchemy import event
 
 from benchmarks.floor import measure_floor
 from benchmarks.one_thread import OneThread
+from rmctl.controllers.runtime.passes import GATHER_SECONDS
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
-from rmctl.store import changes, nodes
+from rmctl.store import changes, nodes, queue
 
 JOBS = 20
 
@@ -55,6 +57,17 @@ def test_no_statement_of_frequent_work_is_built_on_the_spot(way: OneThread) -> N
         instance = nodes.list_instances(tx)[0]
     way.facts.log_tail("node-0", LogTail(instance.uid, instance.id, 1, b"output", False, way.clock.time))
     assert built == []
+
+
+@pytest.mark.parametrize(("keys", "passes"), [(10, 10), (11, 12)])
+def test_passes_gather_work_only_if_none_is_left(tmp_path: Path, keys: int, passes: int) -> None:
+    with closing(OneThread(tmp_path, nodes=0, together=10)) as server:
+        server.clock.time += 1
+        before = server.passes.ran
+        server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(keys)])
+        server.clock.time += GATHER_SECONDS / 2
+        server.store.write(lambda tx: queue.enqueue(tx, Ref("pool", "late")))
+        assert server.passes.ran - before == passes
 
 
 def test_the_floor_of_the_benchmark_runs_all_statements_of_a_job() -> None:
