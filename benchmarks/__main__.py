@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import importlib
-import logging
-import os
 import sys
 
-import structlog
-
-from rmctl.controllers.runtime.environment import settle_in
+from benchmarks.interpreter import configure_like_server
 
 SUITES = (
     "store",
@@ -36,7 +32,7 @@ def main(words: list[str]) -> int:
     if unknown:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES)}", file=sys.stderr)
         return 2
-    _configure_like_server()
+    configure_like_server()
     print(f"{'what':<24}{'measured':<60}{'goal':<40}holds")
     for name, _, amount in suites:
         measure = importlib.import_module(f"benchmarks.{name}").measure
@@ -44,21 +40,6 @@ def main(words: list[str]) -> int:
             holds = {True: "yes", False: "no", None: "-"}[figure.ok]
             print(f"{figure.name:<24}{figure.figure:<60}{figure.goal:<40}{holds}", flush=True)
     return 0
-
-
-def _configure_like_server() -> None:
-    """Configure the interpreter and the log like a server does, but discard the log."""
-    settle_in()
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
-        processors=[
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.JSONRenderer(),
-        ],
-        logger_factory=structlog.PrintLoggerFactory(file=open(os.devnull, "w")),  # noqa: PTH123, SIM115 - open to the end
-        cache_logger_on_first_use=True,
-    )
 
 
 if __name__ == "__main__":

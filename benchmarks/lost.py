@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from statistics import median
 
 from benchmarks.figures import Figure
-from benchmarks.served import served
+from benchmarks.served import run_apart, served
 
 NODES, BUNDLES, JOBS = 10, 10, 10
 VCPU = 11.0
@@ -18,7 +17,7 @@ DISCONNECT = {"silentSeconds": 3, "lostSeconds": 5}
 
 
 def measure() -> Iterator[Figure]:
-    took = [asyncio.run(_round()) for _ in range(ROUNDS)]
+    took = [run_apart(_round) for _ in range(ROUNDS)]
     half, worst = median(took), max(took)
     text = f"p50 {half:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
     yield Figure("B14 lost → elsewhere", text, f"≤ {GOAL_SECONDS:g} s", half <= GOAL_SECONDS)

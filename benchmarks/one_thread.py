@@ -27,20 +27,21 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied
 from rmctl.store import resources
-from rmctl.store.auth import node_credentials
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.fake_agents import credential_of, prepare
 
 NODES = 100
 BATCH = 100
-INVENTORY = Inventory(64_000, 64, 1 << 20, drivers=(Driver("process"),))
 
 
 class Stepped(Threads):
     """The caller sets the time and does the work of all tasks, in its own order."""
 
-    time = 1_800_000_000.0
+    def __init__(self) -> None:
+        super().__init__()
+        self.time = float(int(time.time()))
 
     def now(self) -> float:
         return self.time
@@ -67,11 +68,11 @@ class Inbox(NamedTuple):
 class OneThread:
     """A server whose agents answer all orders together. Equal calls run the same statements."""
 
-    def __init__(self, folder: Path, nodes: int = NODES, together: int = 10**6) -> None:
+    def __init__(self, folder: Path, nodes: int = NODES, vcpu: float = 64, together: int = 10**6) -> None:
         clock = self.clock = Stepped()
         self.store = Store.open(folder, clock)
         names = [f"node-{number}" for number in range(nodes)]
-        self.store.write(partial(_prepare, nodes=names))
+        prepare(self.store, names)
         self.fleet = Fleet(self.store)
         self.fleet.hydrate()
         self.passes = Passes(
@@ -90,8 +91,9 @@ class OneThread:
         self._workers.start()
         self.facts = AgentFacts(self.store)
         self._commands: list[tuple[str, Command]] = []
+        inventory = Inventory(int(vcpu * 1000), int(vcpu), 1 << 20, drivers=(Driver("process"),))
         for name in names:
-            self.facts.hello(Hello(name, "boot", INVENTORY, join_token=f"join-{name}"))
+            self.facts.hello(Hello(name, "boot", inventory, credential=credential_of(name)))
             self._connections.register(name, Inbox(name, self._commands))
         self._reports = self._bundles = 0
         self.wait(1.0)
@@ -138,12 +140,6 @@ def _busy_seconds(work: Callable[[], None]) -> float:
     began = time.process_time()
     work()
     return time.process_time() - began
-
-
-def _prepare(tx: Tx, nodes: list[str]) -> None:
-    resources.create(tx, Ref("pool", "default"), a_pool())
-    for name in nodes:
-        node_credentials.issue_join(tx, f"join-{name}", name, pool="default", ttl=1e9)
 
 
 def _create(tx: Tx, name: str) -> None:

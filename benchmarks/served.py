@@ -7,21 +7,31 @@ import json
 import resource
 import sqlite3
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import asynccontextmanager, closing
-from typing import Any, NamedTuple
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
 
 import psutil
 
+from benchmarks.interpreter import configure_like_server
+from benchmarks.one_thread import BATCH, OneThread
 from rmctl.api.http.resources.batch import MAX_DOCUMENTS
+from rmctl.api.proto.translate import instance_to_wire
+from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.pool import Disconnect
+from rmctl.store.nodes import list_instances
+from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fake_agents import prepare_folder
 from tests.support.fake_workers import Workers
 from tests.support.fleet import Fleet, a_fleet
 
+T = TypeVar("T")
 SHARE = 0.1
 """The vCPU of a job."""
 LONGEST_SECONDS = 600.0
@@ -61,7 +71,7 @@ class Served:
         self.process = psutil.Process(pid)
         self._workers = workers
         self._database = database
-        self.jobs = 0
+        self.jobs = sum(len(agent.instances) for agent in workers.workers.values())
 
     async def apply(self, items: list[Document]) -> None:
         for first in range(0, len(items), MAX_DOCUMENTS):
@@ -156,16 +166,20 @@ class Served:
 
 
 @asynccontextmanager
-async def served(nodes: int, vcpu: float, disconnect: Document | None = None) -> AsyncIterator[Served]:
-    """A server at rest with so many connected nodes of this size. `disconnect` is that of their pool."""
+async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0) -> AsyncIterator[Served]:
+    """A server at rest with so many connected nodes of this size and running jobs. `disconnect` is that of their pool."""
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     names = [f"node-{number}" for number in range(nodes)]
     with a_fleet() as fleet:
-        prepare_folder(fleet.folder, names)
-        pid = (await asyncio.to_thread(fleet.server)).popen.pid
         address, manners = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
         workers = Workers(address, manners, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).beat_seconds)
+        if jobs:
+            fill_folder(fleet.folder, nodes, vcpu, jobs)
+            _hand_out_instances(fleet.folder, workers)
+        else:
+            prepare_folder(fleet.folder, names)
+        pid = (await asyncio.to_thread(fleet.server)).popen.pid
         with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
             server = Served(fleet, pid, workers, database)
             if disconnect is not None:
@@ -173,6 +187,30 @@ async def served(nodes: int, vcpu: float, disconnect: Document | None = None) ->
             async with workers.running():
                 await server.settle()
                 yield server
+
+
+def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
+    """Write the data folder of a server with so many running jobs."""
+    with closing(OneThread(folder, nodes, vcpu)) as server:
+        for first in range(0, jobs, BATCH):
+            server.run(min(BATCH, jobs - first))
+        server.wait(SETTLE_SECONDS)
+
+
+def _hand_out_instances(folder: Path, workers: Workers) -> None:
+    with closing(Store.open(folder, Threads())) as store, store.read() as tx:
+        for instance in list_instances(tx):
+            workers.workers[instance.node].inherit("default", instance_to_wire(instance))
+
+
+def run_apart(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    """Run it in a new process: gRPC would deliver the last events of its streams to the next event loop."""
+    with ProcessPoolExecutor(1, get_context("spawn"), configure_like_server) as process:
+        return process.submit(_run, scenario, *arguments).result()
+
+
+def _run(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    return asyncio.run(scenario(*arguments))
 
 
 def document(kind: str, name: str, spec: Document) -> Document:

@@ -5,14 +5,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from statistics import median
 
 from benchmarks import lost, one_thread
 from benchmarks.figures import Figure
 from benchmarks.floor import Floor, measure_floor
-from benchmarks.served import Burst, served
+from benchmarks.served import Burst, run_apart, served
 from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 
 ROUNDS = 3
@@ -27,14 +26,14 @@ def measure(jobs: int = 1000) -> Iterator[Figure]:
     yield Figure("SQL floor", text, "", None)
     yield from one_thread.measure(jobs)
     few, many = max(jobs // 10, 1), 5 * jobs
-    usual = asyncio.run(_bursts(few, VCPU, jobs))
+    usual = run_apart(_bursts, few, VCPU, jobs)
     yield from _rates(usual, few, floor)
-    yield from _rates(asyncio.run(_bursts(many, VCPU, jobs)), many, floor)
-    grown = asyncio.run(_bursts(few, GROWTH * VCPU, GROWTH * jobs, rounds=1))
+    yield from _rates(run_apart(_bursts, many, VCPU, jobs), many, floor)
+    grown = run_apart(_bursts, few, GROWTH * VCPU, GROWTH * jobs, 1)
     slower = usual.running / grown.running
     text = f"{slower:.2f} × slower ({grown.running:.0f}/s, {grown.busy_seconds * 1000:.2f} ms a job)"
     yield Figure(f"{GROWTH} × jobs, and a node", text, "≤ 1.1 × slower", slower <= 1.1)
-    yield from asyncio.run(_at_rest(jobs, GROWTH * jobs))
+    yield from run_apart(_at_rest, jobs, GROWTH * jobs)
     yield from lost.measure()
 
 
@@ -58,8 +57,7 @@ def _rates(burst: Burst, nodes: int, floor: Floor) -> Iterator[Figure]:
 
 async def _at_rest(nodes: int, jobs: int) -> list[Figure]:
     """The idle time is so long that each node has its periodic pass in it."""
-    async with served(nodes, SMALL_VCPU) as server:
-        await server.burst(jobs)
+    async with served(nodes, SMALL_VCPU, jobs=jobs) as server:
         idle = await server.idle(REST_SECONDS)
         memory = server.process.memory_info().rss / 2**20
         restart = await server.restart()

@@ -16,10 +16,10 @@ from rmctl.store import effects, labels, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.kept import Kept
 from rmctl.store.db.transaction import Tx
+from rmctl.store.db.writer import Writer
 from rmctl.store.errors import Corrupt
 from rmctl.store.maintenance.integrity import Finding
 from rmctl.store.resource_rows import AnyResource
-from rmctl.store.store import Store
 
 AT_ONCE = 100
 """So many values are compared in one transaction, so that other writes do not wait."""
@@ -36,11 +36,11 @@ Key = Ref | tuple[str, str]
 """A resource, or the table and the owner of a list of rows."""
 
 
-def verify(store: Store) -> tuple[Finding, ...]:
+def verify(writer: Writer) -> tuple[Finding, ...]:
     """Changes nothing. It uses transactions of the writer, since only those show the same state as its memory."""
-    keys = store.write(lambda tx: list_keys(_kept(tx)))
+    keys = writer.write(lambda tx: list_keys(_kept(tx)))
     parts = (keys[first : first + AT_ONCE] for first in range(0, len(keys), AT_ONCE))
-    return tuple(finding for part in parts for finding in store.write(partial(_compare_in_write, keys=part)))
+    return tuple(finding for part in parts for finding in writer.write(partial(_compare_in_write, keys=part)))
 
 
 def list_keys(kept: Kept) -> list[Key]:

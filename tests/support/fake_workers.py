@@ -50,6 +50,12 @@ class Worker:
             kept=self._folders.values(),
         )
 
+    def inherit(self, project: str, instance: wire.Instance) -> None:
+        """Run an instance that an earlier server has started."""
+        self.starts += 1
+        self.instances[instance.instance_id] = instance
+        self._folders[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
+
     def say(self, up: wire.Up) -> None:
         self._up.put_nowait(up)
 

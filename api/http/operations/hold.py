@@ -84,7 +84,7 @@ class HoldRoutes:
         """
         report = await self._threads.read(_record_audit)
         if not report["findings"]:
-            differing = await asyncio.to_thread(memory_audit.verify, self._services.store)
+            differing = await asyncio.to_thread(memory_audit.verify, self._services.store.writer)
             report["findings"] = [finding.document() for finding in differing]
         return messages.json_response(report)
 

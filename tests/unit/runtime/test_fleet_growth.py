@@ -1,4 +1,4 @@
-"""The work for one job or one node does not grow with the fleet. It is counted in calls, which no machine changes."""
+"""The work for one job or one node, counted in calls, does not grow with the fleet."""
 
 from __future__ import annotations
 

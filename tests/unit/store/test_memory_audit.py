@@ -31,7 +31,7 @@ def server(tmp_path: Path) -> Iterator[OneThread]:
 
 def differing(store: Store) -> list[str]:
     """Resources by name, and lists by their table."""
-    return sorted(finding.where.partition(" of ")[0] for finding in memory_audit.verify(store))
+    return sorted(finding.where.partition(" of ")[0] for finding in memory_audit.verify(store.writer))
 
 
 def test_a_server_at_work_has_no_findings(server: OneThread) -> None:

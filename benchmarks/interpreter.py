@@ -1,0 +1,25 @@
+"""Sets up the process of a benchmark."""
+
+from __future__ import annotations
+
+import logging
+import os
+
+import structlog
+
+from rmctl.controllers.runtime.environment import settle_in
+
+
+def configure_like_server() -> None:
+    """Configure the interpreter and the log like a server does, but discard the log."""
+    settle_in()
+    structlog.configure(
+        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
+        processors=[
+            structlog.processors.add_log_level,
+            structlog.processors.TimeStamper(fmt="iso", utc=True),
+            structlog.processors.JSONRenderer(),
+        ],
+        logger_factory=structlog.PrintLoggerFactory(file=open(os.devnull, "w")),  # noqa: PTH123, SIM115 - open to the end
+        cache_logger_on_first_use=True,
+    )
