@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.figures import Figure, interleaved
+from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
 from benchmarks.raw import raw_store, raw_writes
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -110,6 +111,7 @@ def measure() -> Iterator[Figure]:
         figure, cycles = _against_commits(flight, share, most)
         best = max(best, cycles)
         yield figure
+    yield _against_floor()
     yield _against_dbos()
 
 
@@ -126,6 +128,14 @@ def _against_commits(flight: int, share: float, most: float | None) -> tuple[Fig
     goal = f"≥ {share} × one commit" + (f", ≤ {most} commits a key" if most else "")
     text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits a key"
     return Figure(f"B3 {flight} in flight", text, goal, ok), rate
+
+
+def _against_floor() -> Figure:
+    with tempfile.TemporaryDirectory() as folder:
+        cycles = Cycles(Path(folder), 100, KEYS * ROUNDS)
+        floor = floor_of(cycles.store, cycles.run, KEYS, ROUNDS)
+        cycles.stop()
+    return describe_floor("B3", floor)
 
 
 def _against_dbos() -> Figure:

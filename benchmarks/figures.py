@@ -23,6 +23,13 @@ def rate(work: Callable[[], int]) -> float:
     return done / (time.perf_counter() - began)
 
 
+def busy_seconds(work: Callable[[], object]) -> float:
+    """The processor time of this process during `work`."""
+    began = time.process_time()
+    work()
+    return time.process_time() - began
+
+
 def interleaved(rounds: int, *sides: Callable[[], int]) -> list[float]:
     """The median rate of each side. The sides alternate, so that other load on the machine affects all of them."""
     rates: list[list[float]] = [[] for _ in sides]

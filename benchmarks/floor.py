@@ -1,16 +1,18 @@
-"""The SQL floor: the statements of a job's way in batches of 100, recorded and run again by bare sqlite3."""
+"""The SQL floor: the statements of some work, recorded and run again by bare sqlite3."""
 
 from __future__ import annotations
 
 import sqlite3
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
+from benchmarks.figures import Figure, busy_seconds
 from benchmarks.one_thread import BATCH, OneThread
 from rmctl.store.store import Store
 
@@ -21,11 +23,13 @@ Statements = list[tuple[str, Sequence[Any]]]
 
 
 class Floor(NamedTuple):
-    """Jobs a second, and the processor time and the statements of each."""
+    """Units of work a second, and the processor time and the statements of each."""
 
     rate: float
     busy_seconds: float
     statements: float
+    work_seconds: float
+    """The processor time of a unit with the Python around its statements."""
 
 
 class Recorder:
@@ -53,37 +57,50 @@ def recorded(store: Store) -> Iterator[Statements]:
     """The prepared statements that the writer runs meanwhile."""
     connection = store.writer._connection
     driver = connection.driver
-    recorder = connection.driver = Recorder(driver)
+    with store.publishing:
+        recorder = connection.driver = Recorder(driver)
     try:
         yield recorder.statements
     finally:
-        connection.driver = driver
+        with store.publishing:
+            connection.driver = driver
 
 
 def measure_floor(batches: int = BATCHES) -> Floor:
-    """The medians of some batches."""
+    """That of a job's way from its bundle to running."""
+    with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder))) as server:
+        server.run()
+        return floor_of(server.store, server.run, BATCH, batches)
+
+
+def describe_floor(name: str, floor: Floor) -> Figure:
+    text = f"{floor.work_seconds * 1e6:.0f} µs each, {floor.busy_seconds * 1e6:.0f} of them SQL alone"
+    return Figure(f"{name} processor time", f"{text} ({floor.statements:.0f} statements)", "", None)
+
+
+def floor_of(store: Store, work: Callable[[], object], units: int, batches: int) -> Floor:
+    """The medians of some calls of `work`, each of which handles so many units."""
+    driver, floors = store.writer._connection.driver, []
     with (
         tempfile.TemporaryDirectory() as folder,
-        closing(OneThread(Path(folder) / "data")) as server,
         closing(sqlite3.connect(Path(folder) / "copy.db", isolation_level=None)) as copy,
     ):
-        server.run()
-        driver = server.store.writer._connection.driver
-        driver.backup(copy)
-        for name in SETTINGS:
-            copy.execute(f"PRAGMA {name}={driver.execute(f'PRAGMA {name}').fetchone()[0]}")
-        before = driver.total_changes
-        floors = []
+        with store.publishing:
+            driver.backup(copy)
+            for name in SETTINGS:
+                copy.execute(f"PRAGMA {name}={driver.execute(f'PRAGMA {name}').fetchone()[0]}")
+            before = driver.total_changes
         for _ in range(batches):
-            with recorded(server.store) as statements:
-                server.run()
-            floors.append(_replay(copy, statements))
+            with recorded(store) as statements:
+                whole = busy_seconds(work)
+            began = time.perf_counter()
+            sql = busy_seconds(partial(_replay, copy, statements))
+            rate = units / (time.perf_counter() - began)
+            floors.append(Floor(rate, sql / units, len(statements) / units, whole / units))
         assert copy.total_changes == driver.total_changes - before, "the copy has not changed like the store"
     return Floor(*map(median, zip(*floors, strict=True)))
 
 
-def _replay(copy: sqlite3.Connection, statements: Statements) -> Floor:
-    began, busy = time.perf_counter(), time.process_time()
+def _replay(copy: sqlite3.Connection, statements: Statements) -> None:
     for sql, arguments in statements:
         copy.execute(sql, arguments).fetchall()
-    return Floor(BATCH / (time.perf_counter() - began), (time.process_time() - busy) / BATCH, len(statements) / BATCH)

@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from benchmarks.figures import Figure
+from benchmarks.figures import Figure, busy_seconds
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.report_batch import Report
 from rmctl.api.agents.reports import AgentFacts
@@ -132,14 +132,8 @@ class OneThread:
 def measure(jobs: int = 1000) -> Iterator[Figure]:
     with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder))) as server:
         server.run()
-        each = median(_busy_seconds(server.run) for _ in range(0, jobs, BATCH)) / BATCH
+        each = median(busy_seconds(server.run) for _ in range(0, jobs, BATCH)) / BATCH
     yield Figure("a job in one thread", f"{each * 1000:.2f} ms of processor time, without sockets", "", None)
-
-
-def _busy_seconds(work: Callable[[], None]) -> float:
-    began = time.process_time()
-    work()
-    return time.process_time() - began
 
 
 def _create(tx: Tx, name: str) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.figures import Figure, interleaved
+from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
@@ -75,6 +76,8 @@ def measure() -> Iterator[Figure]:
         items = Items(Path(folder) / "data")
         for callers, each, share in CALLERS:
             yield _against(huey, items, callers, each, share)
+        callers, each, _ = CALLERS[-1]
+        yield describe_floor("B4", floor_of(items.store, partial(items.work, callers, each), callers * each, ROUNDS))
         items.store.close()
     yield _against_backlog()
 

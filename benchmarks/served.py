@@ -167,7 +167,7 @@ class Served:
 
 @asynccontextmanager
 async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0) -> AsyncIterator[Served]:
-    """A server at rest with so many connected nodes of this size and running jobs. `disconnect` is that of their pool."""
+    """A server at rest with connected nodes of this size, and running jobs. `disconnect` is that of the pool."""
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     names = [f"node-{number}" for number in range(nodes)]
