@@ -10,6 +10,8 @@ from benchmarks.interpreter import configure_like_server
 SUITES = (
     "store",
     "cycle",
+    "postgres",
+    "growth",
     "queue",
     "size",
     "memory",
@@ -17,6 +19,7 @@ SUITES = (
     "devices",
     "why",
     "client",
+    "pages",
     "start",
     "lost",
     "agents",
@@ -27,7 +30,7 @@ SUITES = (
 
 def main(words: list[str]) -> int:
     """Run the named suites, by default all. A suite may have an amount: `size=1000000`."""
-    suites = [word.partition("=") for word in words or SUITES]
+    suites = [word.replace("B16", "postgres").partition("=") for word in words or SUITES]
     unknown = sorted({name for name, _, _ in suites} - set(SUITES))
     if unknown:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES)}", file=sys.stderr)

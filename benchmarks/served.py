@@ -21,6 +21,7 @@ from benchmarks.one_thread import BATCH, OneThread
 from rmctl.api.http.resources.batch import MAX_DOCUMENTS
 from rmctl.api.proto.translate import instance_to_wire
 from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.pool import Disconnect
@@ -195,6 +196,7 @@ def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
         for first in range(0, jobs, BATCH):
             server.run(min(BATCH, jobs - first))
         server.wait(SETTLE_SECONDS)
+        Housekeeping(server.store, server.clock, Retention()).run_due()
 
 
 def _hand_out_instances(folder: Path, workers: Workers) -> None:

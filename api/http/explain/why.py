@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -21,6 +22,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.alert import Alert
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, Run
@@ -65,9 +67,13 @@ class Reasons(NamedTuple):
     steps: tuple[str, ...]
 
 
-def why(tx: Tx, resource: Stored, explanation: Explanation | None) -> Reasons:
-    """`explanation` is the placer's, for a pending job."""
-    evidence, steps = BY_KIND.get(resource.ref.kind, _other)(tx, resource)
+Findings = tuple[list[Section], tuple[str, ...]]
+"""The sections that are special to a kind, and the commands to try next."""
+
+
+def why(tx: Tx, resource: Stored, explanation: Explanation | None, known: Findings | None = None) -> Reasons:
+    """`explanation` is the placer's, for a pending job. A caller that has the findings passes them as `known`."""
+    evidence, steps = known or BY_KIND.get(resource.ref.kind, _other)(tx, resource)
     if explanation is not None and explanation.command and next_steps.has_no_place(resource):
         steps = (explanation.command,)
     waiting = _waiting(explanation, helps=not next_steps.has_no_program(resource)) if explanation is not None else ()
@@ -199,6 +205,7 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
     sections = [
         *(_machine(tx, node) if machines.is_awaited(tx, node) else ()),
         Section("Agent", (agent,)),
+        Section("If no job comes", machines.idle_end(tx, node)),
         Section("No new jobs because", blocks),
         Section("Jobs leave because", moves.leaving(tx, node.name)),
         Section("Room", claims),
@@ -211,14 +218,19 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
 def _pool(tx: Tx, pool: Pool) -> tuple[list[Section], tuple[str, ...]]:
     members = [node for node in resources.list_all(tx, "node") if node.spec.pool == pool.name]
     jobs = resources.pending_jobs(tx, pool.name)
+    return explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)))
+
+
+def explain_pool(pool: Pool, members: tuple[Row, ...], jobs: tuple[Row, ...]) -> Findings:
+    """Each row of its nodes and waiting jobs has the name, and status, reason and message of Ready."""
     sections = [
         Section("Tiers", machines.tiers(pool)),
         Section("Refused by the cloud", machines.refused(pool)),
-        Section("Nodes", tuple(map(_child, members))),
-        Section("Jobs that wait", tuple(map(_child, jobs))),
+        Section("Nodes", members),
+        Section("Jobs that wait", jobs),
     ]
     if jobs:
-        return sections, (f"rmctl why {jobs[0].ref}",)
+        return sections, (f"rmctl why {jobs[0][0]}",)
     if not members:
         return sections, (f"rmctl node join NAME --pool {pool.name}",)
     return sections, (f"rmctl describe {pool.ref}",)
@@ -241,9 +253,20 @@ def _spare_pool(tx: Tx, spares: SparePool) -> tuple[list[Section], tuple[str, ..
     return [Section("Spares", tuple(rows))], steps
 
 
+def _alert(tx: Tx, alert: Alert) -> tuple[list[Section], tuple[str, ...]]:
+    """The problems that it watches, and when each is due for a message."""
+    rows: list[Row] = []
+    for one in alert.status.problems:
+        apart = format_duration(int(abs(one.due_at - tx.now)))
+        rows.append((one.resource, one.reason, f"due in {apart}" if one.due_at > tx.now else f"due {apart} ago"))
+    more = [f"and {alert.status.open - len(rows)} more"] if alert.status.open > len(rows) else []
+    step = "rmctl get resources --problems" if rows else f"rmctl describe {alert.ref}"
+    return [Section("Problems", (*rows, *more))], (step,)
+
+
 def _other(tx: Tx, resource: Stored) -> tuple[list[Section], tuple[str, ...]]:
     runs = Section("Child runs", next_steps.rows(tx, resource))
-    steps = (*next_steps.steps(tx, resource), f"rmctl describe {shown(resource.ref.kind, resource.key)}")
+    steps = (*next_steps.steps(tx, resource), f"rmctl describe {shlex.quote(shown(resource.ref.kind, resource.key))}")
     return [runs], steps
 
 
@@ -257,6 +280,7 @@ BY_KIND: Mapping[str, Callable[[Tx, Any], tuple[list[Section], tuple[str, ...]]]
     "drain": _drain,
     "interruption": _interruption,
     "spare-pool": _spare_pool,
+    "alert": _alert,
 }
 
 

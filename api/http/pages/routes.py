@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any, TypeVar
 
 from starlette.requests import Request
@@ -15,20 +15,22 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.pages import lists, logs, render
 from rmctl.api.http.pages.acting import Acting, read_target
 from rmctl.api.http.pages.actions import ACTIONS, Action, Target, offered
-from rmctl.api.http.pages.columns import find_columns
+from rmctl.api.http.pages.cost import cost
 from rmctl.api.http.pages.detail import Detail, detail
 from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import reader_of
+from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.freshness import Known, stamp
 from rmctl.api.http.pages.index import Index, Lines
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import OPENED, kinds, overview, resources
+from rmctl.api.http.pages.parts.columns import find_columns
+from rmctl.api.http.pages.parts.entries import Named
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
@@ -38,6 +40,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import spelled
 from rmctl.resources.names import Ref, job_key, label_problem
 from rmctl.resources.registry import BUILT_IN, BY_NAME, kind_named, kind_of_plural
+from rmctl.store import nodes, workflow_steps
 from rmctl.store import resources as stored
 from rmctl.store.auth import api_tokens
 from rmctl.store.db.transaction import Tx
@@ -59,7 +62,7 @@ class Pages:
         self._threads = threads
         self._index = Index()
         self._known = Known()
-        self._acting = Acting(services, threads)
+        self._acting = Acting(services, threads, self._index)
 
     def routes(self) -> list[Route]:
         return [
@@ -71,6 +74,7 @@ class Pages:
             Route(f"{HOME}/runs/{{run}}", self.run, methods=["GET"]),
             Route(f"{HOME}/runs/{{run}}/{{action}}", self.act_on_run, methods=["GET", "POST"]),
             Route(f"{HOME}/server/{{action}}", self.act_on_server, methods=["GET", "POST"]),
+            Route(f"{HOME}/cost", self.cost, methods=["GET"]),
             Route(f"{HOME}/kinds", self.kinds, methods=["GET"]),
             Route(f"{HOME}/static/{{name}}", self.static, methods=["GET"]),
             Route(f"{HOME}/{{plural}}", self.list, methods=["GET"]),
@@ -105,11 +109,18 @@ class Pages:
             asked = lists.wanted(request.query_params)
         except Problem as problem:
             return self._refused(request, problem)
-        shape, project = self._services.shape, asked.project or DEFAULT_PROJECT
-        named = await asyncio.to_thread(find_columns, shape, kind, project) if kind.name not in BUILT_IN else ()
+        named = await self._find_columns(kind, asked.project)
         return await self._show(
             request, "list", place_of(kind), lambda tx, lines: lists.listed(tx, lines, kind, asked, named)
         )
+
+    async def _find_columns(self, kind: Kind, project: str) -> tuple[Named, ...]:
+        if kind.name in BUILT_IN:
+            return ()
+        return await asyncio.to_thread(find_columns, self._services.shape, kind, project or DEFAULT_PROJECT)
+
+    async def cost(self, request: Request) -> Response:
+        return await self._show(request, "cost", "cost", cost)
 
     async def moves(self, request: Request) -> Response:
         return await self._show(request, "moves", "moves", moves)
@@ -119,14 +130,19 @@ class Pages:
         if kind is None:
             return self._refused(request, _unknown(request.path_params["kind"]))
         ref = ref_of(request, kind)
+        named = await self._find_columns(kind, ref.project)
 
-        def read(tx: Tx, _lines: Lines) -> Detail:
+        def read(tx: Tx, lines: Lines) -> Detail:
             resource = stored.get(tx, ref)
             if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
-                return detail(tx, resource, None)
-            return detail(tx, resource, self._services.explain(tx, resource))
+                return detail(tx, lines, resource, None, named)
+            return detail(tx, lines, resource, self._services.explain(tx, resource))
 
-        return await self._show(request, "detail", place_of(kind), read)
+        def output(tx: Tx) -> Hashable:
+            tails = nodes.list_log_tails(tx, stored.get(tx, ref).uid) if kind.name == "job" else ()
+            return tuple(tail.text for tail in tails)
+
+        return await self._show(request, "detail", place_of(kind), read, output)
 
     async def act(self, request: Request) -> Response:
         kind = kind_named(request.path_params["kind"])
@@ -148,16 +164,19 @@ class Pages:
             return self._refused(request, messages.problem_of(error))
 
     async def fleet(self, request: Request) -> Response:
-        shown = request.query_params.get("show") or "vcpu"
-        return await self._show(request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown))
+        shown, pool = request.query_params.get("show") or "vcpu", request.query_params.get("pool", "")
+        return await self._show(request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown, pool))
 
     async def runs(self, request: Request) -> Response:
         return await self._show(request, "runs", "runs", lambda tx, _lines: runs(tx))
 
     async def run(self, request: Request) -> Response:
-        return await self._show(
-            request, "run", "runs", lambda tx, _lines: run_detail(tx, request.path_params["run"]), still=False
-        )
+        run_id = request.path_params["run"]
+
+        def progress(tx: Tx) -> Hashable:
+            return tuple((step.name, step.state) for step in workflow_steps.list_of(tx, run_id))
+
+        return await self._show(request, "run", "runs", lambda tx, _lines: run_detail(tx, run_id), progress)
 
     async def kinds(self, request: Request) -> Response:
         return await self._show(request, "kinds", "kinds", lambda tx, lines: kinds(lines, tx.now))
@@ -169,7 +188,7 @@ class Pages:
             found = await logs.read(request, ref, known, self._services.now())
         except (Problem, StoreError) as error:
             return self._refused(request, messages.problem_of(error))
-        return await self._show(request, "log", "jobs", lambda _tx, _lines: found, still=False)
+        return await self._show(request, "log", "jobs", lambda _tx, _lines: found, lambda _tx: found)
 
     async def log_text(self, request: Request) -> Response:
         return logs.text(request, ref_of(request, BY_NAME["job"]))
@@ -194,10 +213,17 @@ class Pages:
         answer = {"kind": "PageToken", "apiVersion": "rmctl/v1", "token": raw, "path": f"{HOME}?token={raw}"}
         return messages.json_response({**answer, "expiresAt": expires}, 201)
 
-    async def _show(self, request: Request, name: str, place: str, read: Read[Any], *, still: bool = True) -> Response:
+    async def _show(
+        self,
+        request: Request,
+        name: str,
+        place: str,
+        read: Read[Any],
+        beside: Callable[[Tx], Hashable] = lambda _tx: None,
+    ) -> Response:
         """The page of a template, as JSON for who asks, or no body for a reader who has it already.
 
-        A page that is not `still` shows more than the store.
+        `beside` reads the parts of the page that change without a revision.
         """
         caller, as_json = messages.caller(request), wants_json(request)
         page = (str(request.url), caller.name, caller.role)
@@ -205,13 +231,14 @@ class Pages:
         done = self._acting.forms.told(reader_of(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
-            now = stamp(tx)
-            if still and not as_json and self._known.is_fresh(page, tag, now):
+            now = stamp(tx, beside(tx))
+            if not as_json and self._known.is_fresh(page, tag, now):
                 return None
-            found = read(tx, self._index.read(tx))
+            lines = self._index.read(tx)
+            found = read(tx, lines)
             if as_json:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **plain(found)}
-            frame = {"place": place, "pause": pause_notice(tx), "now": tx.now, "caller": caller, "done": done}
+            frame = {**read_frame(tx, lines), "place": place, "caller": caller, "done": done}
             match found:
                 case Detail():
                     frame["offered"] = offered(caller, Target(found.document, (), tx.now))

@@ -7,9 +7,12 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.admission import Lookups, expected
 from rmctl.controllers.expansion import interruptions, template_names
+from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.service_nodes import selects
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_entry import Work
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, Ref, people, shown
@@ -175,6 +178,9 @@ def _interrupted_by_bundle(tx: Tx, bundle: Stored, lookups: Lookups) -> Interrup
     runs = {key: job.status.run_fingerprint for key, job in running.items()}
     found = interruptions({key: job.spec for key, job in running.items()}, new_jobs, runs)
     stay = {made.key for made in new_jobs}
+    present, wanted = [job.spec for job in jobs.values()], [made.spec for made in new_jobs]
+    others = [key for key in running if key not in (*found.restarts, *found.ends)]
+    users = [key for key in others if restarts_for_peers(jobs[key].spec, present, wanted)]
 
     def affected(keys: Iterable[JobKey]) -> tuple[AffectedJob, ...]:
         return tuple(
@@ -183,7 +189,7 @@ def _interrupted_by_bundle(tx: Tx, bundle: Stored, lookups: Lookups) -> Interrup
         )
 
     deleted = [key for key in jobs if key not in stay and key not in running]
-    return Interrupted(affected(found.restarts), affected(found.ends), affected(deleted))
+    return Interrupted(affected((*found.restarts, *users)), affected(found.ends), affected(deleted))
 
 
 def warn_of_lost_volumes(tx: Tx, deleted: Stored) -> tuple[str, ...]:
@@ -205,6 +211,24 @@ def warn_of_empty_volumes(tx: Tx, restored: Stored, lookups: Lookups) -> tuple[s
     return (f"begins with empty volumes: {volumes}",) if volumes else ()
 
 
+def warn_of_unshared_volumes(spec: Spec, before: Spec | None) -> list[str]:
+    """A warning when jobs begin to use one name for their volumes: in a compose file they would share the data."""
+    known = _volume_users(before)
+    return [
+        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share files, mount a folder of the node"
+        for name, jobs in _volume_users(spec).items()
+        if len(jobs) > 1 and not set(jobs) <= set(known.get(name, ()))
+    ]
+
+
+def _volume_users(spec: Spec | None) -> dict[str, list[str]]:
+    users: dict[str, list[str]] = {}
+    for entry in spec.jobs if isinstance(spec, BundleSpec) else ():
+        for name in _named_volumes(entry):
+            users.setdefault(name, []).append(entry.job_name)
+    return users
+
+
 def _jobs(tx: Tx, owner: str) -> Iterator[Job]:
     return (job for job in resources.children(tx, owner) if isinstance(job, Job))
 
@@ -216,5 +240,5 @@ def _volumes(job: Job) -> tuple[str, ...]:
     return _named_volumes(job.spec) if begun else ()
 
 
-def _named_volumes(spec: JobSpec) -> tuple[str, ...]:
+def _named_volumes(spec: Work) -> tuple[str, ...]:
     return () if spec.container is None else tuple(dict.fromkeys(spec.container.named_volumes))

@@ -9,6 +9,7 @@ import pytest
 
 from rmctl.api.http.explain.why import Section, why
 from rmctl.api.http.pages.detail import detail
+from rmctl.api.http.pages.index import Index
 from rmctl.controllers.machine_requests import MachineRequest, launch_effect
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import MachineStatus
@@ -95,9 +96,28 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
 
     store.write(write)
     with store.read() as tx:
-        page = detail(tx, resources.get(tx, POOL), None)
+        page = detail(tx, Index().read(tx), resources.get(tx, POOL), None)
     assert {"Tiers", "Refused by the cloud"} <= {section.title for section in page.sections}
     assert sections(store, POOL, "Tiers", "Refused by the cloud") == [
         Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 an hour"),)),
         Section("Refused by the cloud", (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),)),
     ]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "spec", "told"),
+    [
+        (600, {}, "in 8m20s it is terminated: idleSeconds of tier spot is 600"),
+        (0, {}, "it is kept: idleSeconds of tier spot is 0"),
+        (600, {"spare": {}}, "it is kept as a spare"),
+    ],
+)
+def test_an_idle_machine_tells_when_it_is_given_back(store: Store, seconds: int, spec: dict, told: str) -> None:
+    def write(tx) -> None:
+        resources.replace(tx, resources.get(tx, POOL), document=a_pool(tiers=[{**TIER, "idleSeconds": seconds}]))
+        node = resources.replace(tx, resources.get(tx, NODE), document=SPEC | spec)
+        resources.replace_status(tx, node, node.status.model_copy(update={"idle_since": tx.now - 100}))
+
+    assert sections(store, NODE, "If no job comes") == []
+    store.write(write)
+    assert sections(store, NODE, "If no job comes") == [Section("If no job comes", (told,))]
