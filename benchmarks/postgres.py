@@ -13,9 +13,9 @@ from pathlib import Path
 
 import psycopg
 
-from benchmarks.__main__ import configure_like_server
 from benchmarks.cycle import DOCUMENT, Instant, OneEffect
 from benchmarks.figures import Figure, interleaved
+from benchmarks.interpreter import configure_like_server
 from benchmarks.peers import Peer, peer
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.manager import Manager

@@ -1,0 +1,219 @@
+"""A server process with agents that answer at once, and measurements of it from the outside."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import sqlite3
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import asynccontextmanager, closing
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import psutil
+
+from benchmarks.interpreter import configure_like_server
+from benchmarks.one_thread import BATCH, OneThread
+from rmctl.api.http.resources.batch import MAX_DOCUMENTS
+from rmctl.api.proto.translate import instance_to_wire
+from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import instant
+from rmctl.resources.kinds.pool import Disconnect
+from rmctl.store.nodes import list_instances
+from rmctl.store.store import Store
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.fake_agents import prepare_folder
+from tests.support.fake_workers import Workers
+from tests.support.fleet import Fleet, a_fleet
+
+T = TypeVar("T")
+SHARE = 0.1
+"""The vCPU of a job."""
+LONGEST_SECONDS = 600.0
+LOOK_SECONDS = 0.02
+SETTLE_SECONDS = 1.0
+JOB_CHANGES = """
+    SELECT revision, uid, json_extract(document, '$.status.node'), json_extract(document, '$.status.phase')
+    FROM changes WHERE revision > ? AND kind = 'job' ORDER BY revision
+"""
+
+
+class Burst(NamedTuple):
+    """Jobs a second, counted from the creation of the first bundle, and the server's processor time for each."""
+
+    placed: float
+    running: float
+    busy_seconds: float
+    loop_seconds: float
+    """The part of it in the thread of the event loop."""
+    kernel_seconds: float
+    """The part of it in the kernel, of all threads."""
+
+
+class Restart(NamedTuple):
+    """Seconds from the start of the new process, and its processor time until all agents were back."""
+
+    ready: float
+    adopted: float
+    busy_seconds: float
+
+
+class Served:
+    """Reads the server's database through a connection of its own, so that it sees only durable writes."""
+
+    def __init__(self, fleet: Fleet, pid: int, workers: Workers, database: sqlite3.Connection) -> None:
+        self._fleet = fleet
+        self.process = psutil.Process(pid)
+        self._workers = workers
+        self._database = database
+        self.jobs = sum(len(agent.instances) for agent in workers.workers.values())
+
+    async def apply(self, items: list[Document]) -> None:
+        for first in range(0, len(items), MAX_DOCUMENTS):
+            manifest = json.dumps({"kind": "List", "items": items[first : first + MAX_DOCUMENTS]})
+            ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=manifest)
+            assert ran.code == 0, ran.err
+
+    async def burst(self, jobs: int, in_bundle: int = 1) -> Burst:
+        """Apply bundles with so many jobs in all, and wait until they run."""
+        entries = (a_job_entry(f"j{number}", requirements={"requiredCapacity": SHARE}) for number in range(in_bundle))
+        spec = a_bundle(*entries, pool="default")
+        items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(0, jobs, in_bundle)]
+        self.jobs += jobs
+        revision = self._value("SELECT max(revision) FROM changes")
+        async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.apply(items))
+            before = self._times()
+            first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
+            while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
+                await asyncio.sleep(LOOK_SECONDS)
+            placed, running = await self._follow(revision, jobs)
+            await self._until_none_is_due()
+        each = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
+        await self.settle()
+        return Burst(jobs / (placed - began), jobs / (running - began), *each)
+
+    async def idle(self, seconds: float) -> float:
+        """The share of a core that the server uses during this time."""
+        busy, began = self._busy_seconds(), time.monotonic()
+        await asyncio.sleep(seconds)
+        return (self._busy_seconds() - busy) / (time.monotonic() - began)
+
+    async def restart(self) -> Restart:
+        """Kill the server and start another. It has adopted the jobs of a node once it has welcomed its agent."""
+        self.process.kill()
+        await asyncio.to_thread(self.process.wait)
+        self._workers.expect_welcomes()
+        began = time.monotonic()
+        self.process = psutil.Process((await asyncio.to_thread(self._fleet.server)).popen.pid)
+        ready = time.monotonic() - began
+        await asyncio.wait_for(self._workers.welcomed(), LONGEST_SECONDS)
+        found = Restart(ready, time.monotonic() - began, self._busy_seconds())
+        await self.settle()
+        agents = self._workers.workers.values()
+        counts = sum(one.starts for one in agents), sum(len(one.instances) for one in agents)
+        assert counts == (self.jobs, self.jobs), f"{counts} starts and instances of {self.jobs} jobs"
+        return found
+
+    async def lose_node(self) -> float:
+        """Cut off the node that has all jobs. Returns the seconds from its loss until they run on others."""
+        (node,) = (name for name, agent in self._workers.workers.items() if agent.instances)
+        revision = self._value("SELECT max(revision) FROM changes")
+        await self._workers.cut(node)
+        _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), LONGEST_SECONDS)
+        lost_at = "SELECT json_extract(status, '$.lostAt') FROM resources WHERE kind = 'node' AND name = ?"
+        return running - instant(self._value(lost_at, node))
+
+    async def settle(self) -> None:
+        """Wait until the figures of nodes and pools have followed."""
+        await asyncio.sleep(SETTLE_SECONDS)
+        await asyncio.wait_for(self._until_none_is_due(), LONGEST_SECONDS)
+
+    async def _until_none_is_due(self) -> None:
+        due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane = 0 AND available_at < ?)"
+        while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
+            await asyncio.sleep(LOOK_SECONDS)
+
+    async def _follow(self, revision: int, jobs: int, but: str = "") -> tuple[float, float]:
+        """When so many jobs had got a node other than `but` since the revision, and when they ran, in unix seconds."""
+        placed, running, placed_at = set[str](), set[str](), 0.0
+        while len(running) < jobs:
+            await asyncio.sleep(LOOK_SECONDS)
+            rows = self._database.execute(JOB_CHANGES, (revision,)).fetchall()
+            revision = rows[-1][0] if rows else revision
+            placed |= {uid for _, uid, node, _ in rows if node and node != but}
+            running |= {uid for _, uid, node, phase in rows if phase == "running" and node != but}
+            if not placed_at and len(placed) >= jobs:
+                placed_at = time.time()
+        return placed_at, time.time()
+
+    def _value(self, sql: str, *arguments: object) -> Any:
+        return self._database.execute(sql, arguments).fetchall()[0][0]
+
+    def _times(self) -> tuple[float, float, float]:
+        """Processor time so far: (all, of the event loop, in the kernel)."""
+        (loop,) = (thread for thread in self.process.threads() if thread.id == self.process.pid)
+        return self._busy_seconds(), loop.user_time + loop.system_time, self.process.cpu_times().system
+
+    def _busy_seconds(self) -> float:
+        times = self.process.cpu_times()
+        return float(times.user + times.system)
+
+
+@asynccontextmanager
+async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0) -> AsyncIterator[Served]:
+    """A server at rest with connected nodes of this size, and running jobs. `disconnect` is that of the pool."""
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    names = [f"node-{number}" for number in range(nodes)]
+    with a_fleet() as fleet:
+        address, manners = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
+        workers = Workers(address, manners, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).beat_seconds)
+        if jobs:
+            fill_folder(fleet.folder, nodes, vcpu, jobs)
+            _hand_out_instances(fleet.folder, workers)
+        else:
+            prepare_folder(fleet.folder, names)
+        pid = (await asyncio.to_thread(fleet.server)).popen.pid
+        with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
+            server = Served(fleet, pid, workers, database)
+            if disconnect is not None:
+                await server.apply([document("pool", "default", {**a_pool(), "disconnect": disconnect})])
+            async with workers.running():
+                await server.settle()
+                yield server
+
+
+def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
+    """Write the data folder of a server with so many running jobs."""
+    with closing(OneThread(folder, nodes, vcpu)) as server:
+        for first in range(0, jobs, BATCH):
+            server.run(min(BATCH, jobs - first))
+        server.wait(SETTLE_SECONDS)
+        Housekeeping(server.store, server.clock, Retention()).run_due()
+
+
+def _hand_out_instances(folder: Path, workers: Workers) -> None:
+    with closing(Store.open(folder, Threads())) as store, store.read() as tx:
+        for instance in list_instances(tx):
+            workers.workers[instance.node].inherit("default", instance_to_wire(instance))
+
+
+def run_apart(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    """Run it in a new process: gRPC would deliver the last events of its streams to the next event loop."""
+    with ProcessPoolExecutor(1, get_context("spawn"), configure_like_server) as process:
+        return process.submit(_run, scenario, *arguments).result()
+
+
+def _run(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+    return asyncio.run(scenario(*arguments))
+
+
+def document(kind: str, name: str, spec: Document) -> Document:
+    return {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
