@@ -54,6 +54,8 @@ SLOW_SECONDS = 0.05
 """After this long a transaction ends, so that other writes do not wait."""
 GATHER_SECONDS = 0.01
 """For this long after a batch of passes a server gathers the work of the next one."""
+BACKLOG_SECONDS = 0.001
+"""The same if the batch has left keys due: just long enough for others to get the lock of the writer."""
 POLL_SECONDS = 5.0
 REST_SECONDS = 1.0
 """How long no pass runs after the database has refused to store one."""
@@ -83,6 +85,7 @@ class Passes:
         self._environment = environment
         self._controllers = controllers
         self._together = together
+        self._started_at = started_at
         self._gather_seconds = gather_seconds
         self.epoch = SilenceBaseline(environment, started_at)
         self._patience = RetryingWriter(store, environment)
@@ -136,7 +139,7 @@ class Passes:
                 left -= len(keys)
                 for due in keys:
                     tx.now = self._environment.now()
-                    claim = queue.take(tx, due, token=self._environment.token, backoff=self._outcomes.backoff)
+                    claim = queue.take(tx, due, token=self._name_pass, backoff=self._outcomes.backoff)
                     if claim is not None:
                         self._run(tx, claim)
                     if self._environment.monotonic() - began > SLOW_SECONDS:
@@ -150,6 +153,10 @@ class Passes:
             log.warning("no pass can run", error=f"{type(error).__name__}: {error}")
             raise
 
+    def _name_pass(self) -> str:
+        """The token of a claim without a lease only names its pass in the log: it needs no secret from the kernel."""
+        return f"{self._started_at}/{self.ran}"
+
     def _due_keys(self, tx: Tx, left: int) -> list[queue.Due]:
         """The next keys. Few at a time, since an urgent one may become due meanwhile."""
         tx.now = self._environment.now()
@@ -159,7 +166,9 @@ class Passes:
         """Let the dispatcher look again when to begin the next transaction."""
         self._next_due = math.inf if next_due is None else next_due
         now = self._environment.monotonic()
-        self._rests_until, self._poll_at = now + self._gather_seconds, now + POLL_SECONDS
+        backlog = self._next_due <= self._environment.now()
+        rest = min(self._gather_seconds, BACKLOG_SECONDS) if backlog else self._gather_seconds
+        self._rests_until, self._poll_at = now + rest, now + POLL_SECONDS
         self._signal.set()
 
     def _dispatch(self) -> None:

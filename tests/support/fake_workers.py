@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Literal
 
 import grpc
 from grpc import aio
 
-from rmctl.agent.server.connection import OPTIONS
+from rmctl.agent.server.connection import OPTIONS, pauses
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from tests.support.fake_agents import credential_of
@@ -30,6 +31,7 @@ class Worker:
         self.manner = manner
         self.starts = 0
         self.instances: dict[str, wire.Instance] = {}
+        self._folders: dict[str, wire.JobFolder] = {}
         self._milli = int(vcpu * 1000)
         self._reports = 0
         self._up: asyncio.Queue[wire.Up] = asyncio.Queue()
@@ -45,7 +47,14 @@ class Worker:
             inventory=inventory,
             instances=self.instances.values(),
             report_seq=self._reports,
+            kept=self._folders.values(),
         )
+
+    def inherit(self, project: str, instance: wire.Instance) -> None:
+        """Run an instance that an earlier server has started."""
+        self.starts += 1
+        self.instances[instance.instance_id] = instance
+        self._folders[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
 
     def say(self, up: wire.Up) -> None:
         self._up.put_nowait(up)
@@ -68,6 +77,7 @@ class Worker:
         if self.manner == "refuses":
             self.say(wire.Up(result=wire.Result(effect_id=effect, outcome=wire.Result.REJECTED, code=REFUSAL)))
             return
+        self._folders[start.job] = wire.JobFolder(project=start.project, job=start.job, job_uid=start.job_uid)
         now = time.time()
         told = wire.Instance(
             job_uid=start.job_uid,
@@ -110,7 +120,7 @@ class Worker:
 
 
 class Workers:
-    """`cut` ends a node's stream for good: it is not heard again."""
+    """They reconnect as real agents do. `cut` ends a node's stream for good: it is not heard again."""
 
     def __init__(self, address: str, manners: dict[str, Manner], *, vcpu: float = 4, heartbeat: float = 1.0) -> None:
         self._address = address
@@ -123,18 +133,36 @@ class Workers:
     async def running(self) -> AsyncIterator[None]:
         self._tasks = {name: asyncio.create_task(self._live(worker)) for name, worker in self.workers.items()}
         try:
-            await asyncio.gather(*(self._welcomed[name].wait() for name in self.workers))
+            await self.welcomed()
             yield
         finally:
             for task in self._tasks.values():
                 task.cancel()
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
+    async def welcomed(self) -> None:
+        """Returns when a server has welcomed every agent."""
+        for name in self.workers:
+            await self._welcomed[name].wait()
+
+    def expect_welcomes(self) -> None:
+        """Let `welcomed` wait for the next server."""
+        self._welcomed.clear()
+
     async def cut(self, name: str) -> None:
         self._tasks[name].cancel()
         await asyncio.gather(self._tasks[name], return_exceptions=True)
 
     async def _live(self, worker: Worker) -> None:
+        waits = pauses(random.uniform)
+        while True:
+            with suppress(grpc.RpcError, asyncio.InvalidStateError):
+                await self._connect(worker)
+                waits = pauses(random.uniform)
+            await asyncio.sleep(next(waits))
+
+    async def _connect(self, worker: Worker) -> None:
+        """Returns at the end of a stream that was welcomed."""
         async with aio.insecure_channel(self._address, options=OPTIONS) as channel:
             stream = AgentsStub(channel).Session()
             await stream.write(wire.Up(hello=worker.hello()))
@@ -154,6 +182,7 @@ class Workers:
 
     async def _beat(self, worker: Worker) -> None:
         seq = 0
+        await asyncio.sleep(random.uniform(0, self._heartbeat))
         while True:
             seq += 1
             worker.say(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))

@@ -62,7 +62,7 @@ def test_only_the_node_that_fell_silent_is_woken_and_once(room: Room) -> None:
     room.hear("node-a")
     room.hear("node-b")
     room.clock.go(10)
-    room.store.write(partial(nodes.heartbeat, node="node-b"))
+    room.store.write(lambda tx: nodes.heartbeat(tx, "node-b"))
     room.clock.go(4.5)
     assert (room.hearing.wake_silent_nodes(), room.due()) == ((), [])
     room.clock.go(1)
