@@ -30,9 +30,9 @@ def measure(jobs: int = 1000) -> Iterator[Figure]:
     yield from _rates(usual, few, floor)
     yield from _rates(run_apart(_bursts, many, VCPU, jobs), many, floor)
     grown = run_apart(_bursts, few, GROWTH * VCPU, GROWTH * jobs, 1)
-    slower = usual.running / grown.running
-    text = f"{slower:.2f} × slower ({grown.running:.0f}/s, {grown.busy_seconds * 1000:.2f} ms a job)"
-    yield Figure(f"{GROWTH} × jobs, and a node", text, "≤ 1.1 × slower", slower <= 1.1)
+    placed, running = usual.placed / grown.placed, usual.running / grown.running
+    text = f"placed {placed:.2f} ×, running {running:.2f} × slower; {grown.busy_seconds * 1000:.2f} ms a job"
+    yield Figure(f"{GROWTH} × jobs, and a node", text, "≤ 1.1 × slower", max(placed, running) <= 1.1)
     yield from run_apart(_at_rest, jobs, GROWTH * jobs)
     yield from lost.measure()
 
