@@ -12,7 +12,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.wire import to_wire
-from rmctl.store import effects, labels, nodes, resources
+from rmctl.store import effects, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.kept import Kept
 from rmctl.store.db.transaction import Tx
@@ -20,6 +20,7 @@ from rmctl.store.db.writer import Writer
 from rmctl.store.errors import Corrupt
 from rmctl.store.maintenance.integrity import Finding
 from rmctl.store.resource_rows import AnyResource
+from rmctl.store.specs import labels
 
 AT_ONCE = 100
 """So many values are compared in one transaction, so that other writes do not wait."""
