@@ -60,6 +60,9 @@ def database(facts: dict[str, Any]) -> Iterator[Finding]:
 def _postgres(facts: dict[str, Any]) -> Iterator[Finding]:
     size = size_of(int(facts["databaseBytes"]))
     yield Finding("ok", "store", f"{facts['store']}, {size}, PostgreSQL {facts['postgresql']}")
+    lost = [server["name"] for server in facts["servers"] if server["state"] == "lost"]
+    running = f"{len(facts['servers']) - len(lost)} running"
+    yield Finding("warn" if lost else "ok", "servers", f"{running}; lost: {', '.join(lost)}" if lost else running)
     if not facts["fsync"]:
         yield Finding("FAIL", "durability", "fsync is off in PostgreSQL, so a power loss can destroy the database")
     yield from _corrupt_rows(facts)
@@ -110,7 +113,8 @@ def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
         )
     missing = list(facts.get("secretsMissing") or ())
     if missing:
-        yield Finding("FAIL", "secrets", f"without a value: {', '.join(missing[:5])}; set it with `rmctl secret set`")
+        cure = "put the folder `secrets` back and restart the server, or use `rmctl secret set`"
+        yield Finding("FAIL", "secrets", f"without a value: {', '.join(missing[:5])}; {cure}")
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:

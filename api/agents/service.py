@@ -186,7 +186,7 @@ class AgentService:
         except StreamMoved as moved:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(moved))
         except StoreError as error:
-            log.warning("the store takes no writes", error=str(error))
+            log.warning("the store refuses writes", error=str(error))
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
 
     async def _session(self, requests: Requests, context: Context) -> None:

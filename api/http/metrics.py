@@ -16,6 +16,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.kinds.job import Job
 from rmctl.store import changes, pauses, queue, resources
+from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import backups, gauges
 from rmctl.store.maintenance.gauges import Gauges, Totals
@@ -170,6 +171,8 @@ def store_metrics(tx: Tx, totals: Totals) -> Iterator[Metric]:
     late = 0.0 if oldest is None else max(0.0, tx.now - oldest)
     yield GaugeMetricFamily("rm_queue_oldest_due_seconds", "Time since the oldest due key became due.", value=late)
     yield GaugeMetricFamily("rm_held", "1 while effects are held.", value=float(pauses.find_hold(tx) is not None))
+    running = len(servers.list_live(tx)) if tx.server else 1
+    yield GaugeMetricFamily("rm_servers", "Servers that run on this store.", value=running)
     backup = backups.last(tx)
     at = 0.0 if backup is None else float(backup["at"])
     yield GaugeMetricFamily("rm_last_backup_seconds", "Time of the newest verified backup in unix seconds.", value=at)

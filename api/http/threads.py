@@ -17,6 +17,7 @@ T = TypeVar("T")
 READERS = 4
 MAX_ATTEMPTS = 5
 """After so many attempts of one write, its definition file is considered to change all the time."""
+RETRY_SECONDS = 1.0
 WRITERS = 32
 """Writer threads only wait for the group commit; many of them share one transaction."""
 
@@ -109,7 +110,7 @@ class Hub:
     def stream(self) -> Iterator[asyncio.Event]:
         """An event that is set after each commit, and stays set once the hub is closed.
 
-        If the database cannot be read, the stream ends as it does when the server stops, and its client connects again.
+        A read that fails ends the stream as a stopping server does, and its client connects again.
         """
         changed = asyncio.Event()
         self._streams[changed] = asyncio.get_running_loop()
@@ -120,6 +121,14 @@ class Hub:
                 yield changed
         finally:
             self._streams.pop(changed, None)
+
+    async def read(self, threads: Threads, fn: Callable[[Tx], T]) -> T:
+        """Read for an open stream, which waits while the database is away."""
+        while not self.closed:
+            with suppress(Failed):
+                return await threads.read(fn)
+            await asyncio.sleep(RETRY_SECONDS)
+        return await threads.read(fn)
 
     def close(self) -> None:
         """Close every stream; each sends its last bookmark first. Any thread may call it."""

@@ -29,7 +29,7 @@ def backup(
     replace: Annotated[bool, typer.Option("--replace", help="overwrite FILE if it exists")] = False,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to read without a server")] = None,
 ) -> int:
-    """Write a verified backup of a running server. The values of secrets are not included: also copy DIR/secrets."""
+    """Write a verified backup of a running server. Also copy DIR/secrets: secrets are lost without it."""
     session: Session = context.obj
     form = session.output("json")
     _check_store(store)
@@ -54,7 +54,7 @@ def backup(
         return 0
     size, resources, revision = (written[key] for key in ("bytes", "resources", "revision"))
     out(safe(f"{file} written and verified: {size} bytes, {resources} resources, revision {revision}"))
-    say(safe(f"The values of secrets are not included. To restore: rmctl restore {quote(str(file))} --data DIR"))
+    say(safe(f"Secrets also need DIR/secrets. To restore: rmctl restore {quote(str(file))} --data DIR"))
     return 0
 
 
@@ -169,6 +169,10 @@ def restore(
     out(safe(f"{file} is valid: {summary}" if verify_only else f"{target} restored from {file}: {summary}"))
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
+    if verified.from_postgres and not verify_only:
+        say("This backup is from PostgreSQL. No server may use the old database again, or jobs run twice.")
+        if not (folder / "secrets" / "key").exists():
+            say(safe(f"Its secrets need the key of its servers: copy their file secrets/key to {folder}/secrets."))
     if not verify_only:
         start = "rmctl server" if store is None else "rmctl server --store URL"
         say(f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")

@@ -48,7 +48,10 @@ class Membership:
 
     def renew(self) -> None:
         """Raises Failed."""
+        before = self._renewed_at
         self._since, self._renewed_at, lost = self._store.write(self._renew)
+        if -math.inf < before < self._since:
+            log.info("this server has its lease again", seconds_away=round(self._since - before))
         for server in lost:
             log.warning("took over from a lost server", server=server.name)
 

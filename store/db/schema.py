@@ -44,7 +44,8 @@ class Schema:
             if store:
                 raise Refused(
                     f"{path} is empty, though this folder holds store {store}: put a backup in its place, "
-                    f"or remove {path.with_name('lock')} to start with a new store; a store on PostgreSQL needs --store"
+                    "add --store if it is on PostgreSQL, "
+                    f"or remove {path.with_name('lock')} to start with a new store"
                 )
             return
         try:

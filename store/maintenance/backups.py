@@ -18,6 +18,7 @@ from sqlalchemy.exc import DatabaseError
 from sqlalchemy.pool import NullPool
 
 from rmctl.resources.canonical_json import Document
+from rmctl.store.auth.secrets import any_sealed
 from rmctl.store.db import meta
 from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import Schema
@@ -42,6 +43,7 @@ class Verified:
     rows: Mapping[str, int]
     size: int
     sha256: str
+    from_postgres: bool = False
 
 
 def make(engine: Engine, path: Path, schema: Schema | None = None) -> Verified:
@@ -86,13 +88,14 @@ def verify(path: Path, schema: Schema | None = None) -> Verified:
             for row in connection.exec_driver_sql("SELECT * FROM resources"):
                 verified(row)
             revision = int(tx.execute(select(func.coalesce(func.max(changes.c.revision), 0))).scalar_one())
+            sealed = any_sealed(tx)
     except Corrupt as error:
         raise Refused(f"{path}: {error}") from error
     except (DatabaseError, sqlite3.DatabaseError) as error:
         raise Refused(f"{path}: cannot be read: {getattr(error, 'orig', error)}") from error
     finally:
         engine.dispose()
-    return Verified(version, revision, rows, path.stat().st_size, digest(path))
+    return Verified(version, revision, rows, path.stat().st_size, digest(path), from_postgres=sealed)
 
 
 def keep_record(tx: Tx, verified: Verified, where: str) -> None:

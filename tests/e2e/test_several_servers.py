@@ -53,12 +53,15 @@ def test_the_fleet_outlives_a_killed_server_a_hung_one_and_a_crash_of_the_databa
         until(lambda: postgres.query(servers.url, "SELECT name FROM servers WHERE lost_at IS NULL") == [("c",)])
         listed = [line.split()[:3] for line in servers.fleets["c"].rmctl("get", "servers").out.splitlines()]
         assert listed == [["NAME", "STATE", "NODES"], ["a", "lost", "0"], ["b", "lost", "0"], ["c", "running", "1"]]
+        assert "1 running; lost: a, b" in servers.fleets["c"].rmctl("doctor").out
+        assert "rm_servers 1.0" in servers.fleets["c"].rmctl("metrics").out
         servers.wake("b")
         run("after-hang", "b")
         database.crash()
         with servers.client("b") as client:
             assert client.get("http://localhost/readyz").status_code == 503
         assert "the database is not available" in servers.fleets["b"].rmctl("get", "jobs").err
+        assert servers.fleets["c"].rmctl("server", "stop").code == 0
         database.start()
         run("after-crash", "b")
         watch.finish()
@@ -78,6 +81,9 @@ def test_secrets_logs_and_exec_reach_a_node_of_another_server(servers: Servers) 
     with subprocess.Popen([*COMMAND, "logs", "-f", JOB], env=b.environment, stdout=subprocess.PIPE, text=True) as logs:
         try:
             assert logs.stdout.readline() == f"{len(SECRET) + 1}\n"
+            with postgres.refusing_connections(servers.url):
+                assert b.rmctl("get", "jobs").code != 0
+            until(lambda: servers.nodes() == {"box": "a"} and b.rmctl("exec", JOB, "--", "true").code == 0)
             ran = b.rmctl("exec", JOB, "--", "sh", "-c", "touch go; echo done; exit 7")
             assert (ran.code, ran.out) == (7, "done\n")
             assert logs.stdout.readline() == "more\n"
@@ -119,7 +125,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     run("secret", "set", "shop", "later", stdin="set on PostgreSQL")
     run("backup", backup, "--replace")
     run("server", "stop")
-    run("restore", backup)
+    assert "No server may use the old database again" in fleet.rmctl("restore", backup).err
     fleet.server()
     assert resume() == pid
     values = json.loads((fleet.folder / "secrets" / "default" / "shop.json").read_text())

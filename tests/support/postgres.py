@@ -10,6 +10,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -83,6 +85,18 @@ def query(url: str, sql: str) -> list[tuple]:
 def end_connections(url: str) -> None:
     others = "datname = current_database() AND pid <> pg_backend_pid()"
     query(url, f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE {others}")
+
+
+@contextmanager
+def refusing_connections(url: str) -> Iterator[None]:
+    """A database of the shared server is away."""
+    admin, [(name,)] = shared().url(), query(url, "SELECT current_database()")
+    query(admin, f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
+    query(admin, f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = '{name}'")
+    try:
+        yield
+    finally:
+        query(admin, f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
 
 
 @cache

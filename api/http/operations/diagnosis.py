@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Services
@@ -32,6 +33,8 @@ class DiagnosisRoutes:
         content = await self._threads.read(diagnosis.content)
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
         server = self._services.server
+        if self._services.store.server:
+            database["servers"] = await self._threads.read(lambda tx: member_documents(tx, server))
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 

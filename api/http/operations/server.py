@@ -95,7 +95,10 @@ class ServerRoutes:
                 "held": None if hold is None else hold.reason or "without a reason",
             }
 
-        stored = await self._threads.read(read)
+        try:
+            stored = await self._threads.read(read)
+        except Failed as failed:
+            stored = {"ready": False, "problem": str(failed)}
         return messages.json_response(
             {
                 "kind": "Server",

@@ -148,7 +148,7 @@ class LogRoutes:
             while not self._hub.closed:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
-                ended = wanted.until_end and await self._threads.read(lambda tx: _has_ended(tx, known.uid))
+                ended = wanted.until_end and await self._hub.read(self._threads, lambda tx: _has_ended(tx, known.uid))
                 written = False
                 with suppress(Unanswered):
                     if reading is not None:
@@ -157,7 +157,7 @@ class LogRoutes:
                             yield data
                 if written:
                     continue
-                now = await self._threads.read(lambda tx: _find_newest(tx, known.uid))
+                now = await self._hub.read(self._threads, lambda tx: _find_newest(tx, known.uid))
                 if now is None:
                     return
                 sources: list[Source] = []
@@ -177,8 +177,8 @@ class LogRoutes:
             while not self._hub.closed:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
-                ended = wanted.until_end and await self._threads.read(lambda tx: _has_ended(tx, known.uid))
-                exists, now = await self._threads.read(lambda tx: _current(tx, known.uid))
+                ended = wanted.until_end and await self._hub.read(self._threads, lambda tx: _has_ended(tx, known.uid))
+                exists, now = await self._hub.read(self._threads, lambda tx: _current(tx, known.uid))
                 if now is not None and (last is None or now.text != last.text or now.instance != last.instance):
                     same = last is not None and now.instance == last.instance
                     yield new_output(last.text if same and last else b"", now.text, missing)

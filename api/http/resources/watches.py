@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from rmctl.api.http.presentation import with_agent_facts
 from rmctl.api.http.problems import Problem, expired
@@ -80,7 +80,7 @@ async def _lines(
         while not hub.closed and (deadline is None or loop.time() < deadline):
             changed.clear()
             try:
-                events, caught_up = await threads.read(lambda tx: next_events(tx, watch, position))
+                events, caught_up = await hub.read(threads, lambda tx: next_events(tx, watch, position))
             except Problem as problem:
                 yield json_line("ERROR", problem.status())
                 return
@@ -119,13 +119,13 @@ def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
 
 
 def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[str, Document]], bool]:
-    """(events, whether these are all so far). Moves the position."""
+    """(events, whether these are all so far). Moves the position, after the last read that may fail."""
     check_log(tx, position.revision)
     found = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=BATCH)
     caught_up = len(found) < BATCH
+    shown = [replace(change, document=with_agent_facts(tx, change.document)) for change in found]
     position.revision = changes.head(tx) if caught_up else found[-1].revision
-    events = (_event(watch, position, change) for change in found)
-    return [(type_, with_agent_facts(tx, document)) for type_, document in filter(None, events)], caught_up
+    return [event for change in shown if (event := _event(watch, position, change))], caught_up
 
 
 def check_log(tx: Tx, revision: int) -> None:
