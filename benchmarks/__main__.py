@@ -12,6 +12,7 @@ SUITES = (
     "cycle",
     "postgres",
     "growth",
+    "downtime",
     "queue",
     "size",
     "memory",

@@ -54,6 +54,7 @@ class Store:
 
     def _open_writer(self) -> tuple[PinnedConnection, Writer]:
         connection = PinnedConnection(self.engine.connect())
+        connection.driver.execute("PRAGMA temp_store=MEMORY")  # else the savepoint of each pass is written to a file
         return connection, Writer(self._environment, connection, self._listeners, queue.write_wakes)
 
     @property

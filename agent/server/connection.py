@@ -34,6 +34,7 @@ OPTIONS = (
     ("grpc.max_send_message_length", MESSAGE_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.http2.bdp_probe", 0),  # else a ping follows each answer to a heartbeat
 )
 FAILOVER = (
     ("grpc.keepalive_time_ms", 2000),

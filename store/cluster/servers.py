@@ -1,4 +1,4 @@
-"""The servers of a shared store. Each one has a lease; its claims end with it."""
+"""The servers of a shared store, whose claims end with their leases."""
 
 from __future__ import annotations
 

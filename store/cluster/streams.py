@@ -1,4 +1,4 @@
-"""Which server has the stream of each node. Only that server sends it orders and stores its reports.
+"""Which server has the stream of each node: only that one sends it orders and stores its reports.
 
 A store with one server keeps no such rows.
 """

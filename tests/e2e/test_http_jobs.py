@@ -213,6 +213,7 @@ def test_logs_of_this_attempt_and_of_the_one_before(served):
     instance(served, 2, "running")
     assert served.client.get(path).content == b"second \xff\n"
     assert served.client.get(path, params={"previous": "true"}).content == b"first\n"
+    assert [served.client.get(path, params={"attempt": n}).content for n in (1, 7)] == [b"first\n", b""]
     assert served.client.get(path, params={"tailBytes": "3"}).content == b" \xff\n"
     assert served.client.get(f"{API}/{JOBS}/ch-1.primary.other/log").status_code == 404
 

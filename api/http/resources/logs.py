@@ -93,7 +93,7 @@ class LogRoutes:
         name = key.wire if key else request.path_params["name"]
         ref = Ref("job", name, request.path_params.get("project", DEFAULT_PROJECT))
         wanted = read_query(request.query_params, self._now())
-        known = await self._threads.read(lambda tx: _find(tx, ref, previous=wanted.attempt == "previous"))
+        known = await self._threads.read(lambda tx: _find(tx, ref, wanted.attempt))
         order = ReadOutput("", ref.project, ref.name, known.uid, since=wanted.since, timestamps=wanted.timestamps)
         asked = known.nodes[:1] if wanted.attempt is None else known.nodes
         sources, missing = await self._output.find(order, asked)
@@ -288,11 +288,14 @@ def new_output(before: bytes, now: bytes, missing: bytes = MISSING) -> bytes:
     return (b"" if before.endswith(b"\n") else b"\n") + missing + (whole if newline else now)
 
 
-def _find(tx: Tx, ref: Ref, *, previous: bool) -> Known:
+def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> Known:
     job = resources.get(tx, ref)
     alive = [one for one in nodes.list_instances(tx, uid=job.uid) if one.alive and one.state != "prepared"]
     running = max(alive, key=lambda one: one.started_at or 0.0).id if alive else None
-    tail = select_tail(nodes.list_log_tails(tx, job.uid), previous=previous and running is not None)
+    tails = nodes.list_log_tails(tx, job.uid)
+    if isinstance(attempt, int):
+        tails = tuple(tail for tail in tails if tail.attempt == attempt)
+    tail = select_tail(tails, previous=attempt == "previous" and running is not None)
     return Known(job.uid, running, tail, _newest(tx, job.uid).nodes)
 
 

@@ -1,1 +1,1 @@
-"""The store on PostgreSQL. Only this package imports its driver, which is an extra."""
+"""The store on PostgreSQL, whose driver is an extra."""

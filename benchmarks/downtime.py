@@ -1,0 +1,25 @@
+"""How long the API is down while a fleet moves from SQLite to PostgreSQL."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+from benchmarks.figures import Figure
+from benchmarks.served import fill_folder
+from tests.support.fleet import a_fleet
+from tests.support.postgres import Postgres
+
+
+def measure(jobs: int = 1000) -> Iterator[Figure]:
+    with closing(Postgres()) as database, a_fleet() as fleet:
+        fill_folder(fleet.folder, jobs // 10, 16, jobs)
+        fleet.server()
+        backup, store = fleet.folder / "move.db", ("--store", database.create())
+        assert fleet.rmctl("backup", str(backup)).code == 0
+        began = time.monotonic()
+        assert fleet.rmctl("server", "stop").code == fleet.rmctl("restore", str(backup), *store).code == 0
+        assert "ready" in fleet.server(*store).line
+        text = f"{time.monotonic() - began:.1f} s with a backup of {backup.stat().st_size / 1e6:.0f} MB"
+    yield Figure(f"move {jobs} jobs", text, "", None)
