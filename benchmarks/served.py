@@ -111,7 +111,7 @@ class Served:
         await asyncio.to_thread(self.process.wait)
         self._workers.expect_welcomes()
         began = time.monotonic()
-        self.process = psutil.Process((await asyncio.to_thread(self._fleet.server)).popen.pid)
+        self.process = psutil.Process(await _start_server(self._fleet))
         ready = time.monotonic() - began
         await asyncio.wait_for(self._workers.welcomed(), LONGEST_SECONDS)
         found = Restart(ready, time.monotonic() - began, self._busy_seconds())
@@ -180,7 +180,7 @@ async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jo
             _hand_out_instances(fleet.folder, workers)
         else:
             prepare_folder(fleet.folder, names)
-        pid = (await asyncio.to_thread(fleet.server)).popen.pid
+        pid = await _start_server(fleet)
         with closing(sqlite3.connect(f"file:{fleet.folder}/state.db?mode=ro", uri=True)) as database:
             server = Served(fleet, pid, workers, database)
             if disconnect is not None:
@@ -188,6 +188,13 @@ async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jo
             async with workers.running():
                 await server.settle()
                 yield server
+
+
+async def _start_server(fleet: Fleet) -> int:
+    """Returns its pid once it is ready."""
+    server = await asyncio.to_thread(fleet.server)
+    assert "ready" in server.line, (fleet.folder / "server.log").read_text()
+    return server.popen.pid
 
 
 def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
