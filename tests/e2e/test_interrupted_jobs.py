@@ -17,6 +17,7 @@ from tests.support.http_serving import API, a_document, serving
 BUNDLE = "namespaces/default/bundles/ch-1"
 LESS = {"spec": {"jobs": [a_job_entry("web")]}}
 WHOLE = a_document(spec=a_bundle(a_job_entry("web")))
+ENDS = ["ends: ch-1/primary/db", "deletes volumes: rows of ch-1/primary/db"]
 
 
 DATABASE = a_job_entry("db", image="postgres:16", container={"volumes": {"/data": "rows", "/log": "/var/log"}})
@@ -46,7 +47,7 @@ def warned(answer):
 
 @pytest.mark.parametrize("dry", [{"dryRun": "All"}, {}])
 def test_a_patch_names_the_jobs_that_it_ends(served, dry):
-    assert warned(served.patch(BUNDLE, LESS, **dry)) == ["ends: ch-1/primary/db"]
+    assert warned(served.patch(BUNDLE, LESS, **dry)) == ENDS
 
 
 def test_an_apply_on_the_server_and_a_replacement_do_too(served):
@@ -57,8 +58,8 @@ def test_an_apply_on_the_server_and_a_replacement_do_too(served):
         headers={"Content-Type": "application/apply-patch+yaml"},
         params=query,
     )
-    assert warned(applied) == ["ends: ch-1/primary/db"]
-    assert warned(served.client.put(f"{API}/{BUNDLE}", json=WHOLE)) == ["ends: ch-1/primary/db"]
+    assert warned(applied) == ENDS
+    assert warned(served.client.put(f"{API}/{BUNDLE}", json=WHOLE)) == ENDS
 
 
 def test_restarts_are_named_unless_the_caller_asks_for_them(served):
