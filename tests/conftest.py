@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from tests.support.sampling import PART, WHOLE, turn
 settings.register_profile("rmctl", deadline=None)
 settings.load_profile("rmctl")
 os.environ["DOCKER_HOST"] = "none"  # agents use a container engine only if a test has started one for them
+signal.signal(signal.SIGINT, signal.default_int_handler)  # in the background of a shell, children would ignore it
 GOLDEN = Path(__file__).parent / "golden"
 END_TO_END = Path(__file__).parent / "e2e"
 
