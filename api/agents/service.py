@@ -182,12 +182,12 @@ class AgentService:
             await self._session(requests, context)
         except StreamEnded as ended:
             log.info("stream ended", code=ended.code.name, reason=ended.text)
-            await context.abort(ended.code, ended.text)
+            await _abort(context, ended.code, ended.text)
         except StreamMoved as moved:
-            await context.abort(grpc.StatusCode.UNAVAILABLE, str(moved))
+            await _abort(context, grpc.StatusCode.UNAVAILABLE, str(moved))
         except StoreError as error:
             log.warning("the store refuses writes", error=str(error))
-            await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
+            await _abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
 
     async def _session(self, requests: Requests, context: Context) -> None:
         hello = await self._hello(requests)
@@ -355,6 +355,11 @@ def bind(server: aio.Server, address: str, credentials: grpc.ServerCredentials |
     return port
 
 
+async def _abort(context: Context, code: grpc.StatusCode, text: str) -> None:
+    with suppress(aio.InternalError):  # the agent has left
+        await context.abort(code, text)
+
+
 async def _send(stream: _Stream) -> None:
     while True:
         await stream.write(await stream.next())
@@ -440,7 +445,10 @@ class _Stream:
     async def write(self, message: wire.Down) -> None:
         """Send at once, past the queue: the answer to a heartbeat needs no second task."""
         async with self._writing:
-            await self._context.write(message.SerializeToString())
+            try:
+                await self._context.write(message.SerializeToString())
+            except aio.InternalError as error:
+                raise StreamEnded(grpc.StatusCode.UNAVAILABLE, "the agent has left") from error
 
     def _from_thread(self, item: wire.Down | StreamEnded) -> None:
         self._arrived.append(item)

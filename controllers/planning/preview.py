@@ -27,6 +27,7 @@ from rmctl.placement.explain.explanation import (
     tree,
     would_fit,
 )
+from rmctl.placement.explain.trace import trace_of
 from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
 from rmctl.resources.cron import next_time
@@ -111,11 +112,11 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         sold_out=reader.sold_out(pool.name),
         spent=reader.spent(pool.name),
     )
-    told = trace(request, view, policy)
+    done = plan(request, view, policy)
+    told = trace_of(done, request, view, policy)
     help_ = would_fit(request, view, policy) if told.outcome == "unschedulable" else ()
     command = next((suggestion.command for suggestion in help_ if suggestion.command), None)
-    rejections = plan(request, view, policy).rejections
-    return Explanation(told.sentence, _nodes(told), tuple(map(_suggested, help_)), command, rejections)
+    return Explanation(told.sentence, _nodes(told), tuple(map(_suggested, help_)), command, done.rejections)
 
 
 def _nodes(told: Trace) -> tuple[tuple[str, str], ...]:

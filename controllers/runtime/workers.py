@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 import structlog
 
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.store.db.transaction import Tx
+from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed
 from rmctl.store.store import Store
@@ -191,8 +191,11 @@ class WorkerPool(Generic[C]):
         try:
             claims = self._source.take(tx, limit) if limit > 0 else ()
             return claims, len(claims) >= limit, self._source.next_due(tx) if self._polling else None
-        except Exception:
-            log.exception("claiming failed", crew=self._name)
+        except Exception as error:
+            if isinstance(failed := translate_error(error), Failed):
+                log.warning("claiming failed", crew=self._name, error=str(failed))
+            else:
+                log.exception("claiming failed", crew=self._name)
             raise
 
     def committed(self, result: tuple[Sequence[C], bool, float | None]) -> None:

@@ -25,7 +25,11 @@ NodeVerdict = Literal["chosen", "drawn", "kept", "refused", "not looked at"]
 
 def trace(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed = None) -> Trace:
     """Plan a request, with the result for every node of the pool: ranked nodes first, then the others by name."""
-    done = plan(request, fleet, policy, seed=seed)
+    return trace_of(plan(request, fleet, policy, seed=seed), request, fleet, policy)
+
+
+def trace_of(done: Plan, request: Request, fleet: FleetView, policy: PoolPolicy) -> Trace:
+    """Like `trace`, for a plan that is made already."""
     contexts = {tier.name: context_of(request, fleet, tier, policy.plugins) for tier in policy.tiers}
     stray = context_of(request, fleet, STRAY, policy.plugins)
     kept = {entry.node: entry for entry in done.ranked}

@@ -180,6 +180,7 @@ def test_a_server_that_dies_at_the_due_time_runs_the_job_once(fleet: Fleet) -> N
     assert on.ran("dump") == expected
 
 
+@pytest.mark.timeout(900)  # twenty restarts in the whole run
 def test_no_hour_runs_twice_however_often_the_server_is_killed(fleet: Fleet) -> None:
     """Each hour that begins with a live server has its run; of those in an outage, the last one has."""
     now, expected = datetime.fromisoformat("2026-12-24T12:30:00+00:00"), []
