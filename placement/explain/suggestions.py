@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, count, islice
 from typing import NamedTuple
 
 from rmctl.placement.amounts import RESOURCES, Amounts
@@ -179,8 +179,8 @@ def remove_other_job(study: Study) -> Iterator[Trial]:
         (claim.amounts, allocation, node, claim)
         for node, against in study.nodes
         if node.capacity.covers(request.asked) and {rejection.filter for rejection in against} <= removable
-        for allocation, claim in node.claims.items()
-        if claim.owner not in request.allies and _may_make_room(claim, node, request)
+        for allocation, claim in _may_make_room(node, request)
+        if claim.owner not in request.allies
     ]
     for _, allocation, node, claim in sorted(others, key=lambda entry: entry[:2]):
         rest = {key: other for key, other in node.claims.items() if key != allocation}
@@ -195,9 +195,12 @@ def remove_other_job(study: Study) -> Iterator[Trial]:
         yield study.trial(f"{spoken(claim.owner)} left {node.name}{reason}", fleet=fleet)
 
 
-def _may_make_room(claim: Claim, node: NodeView, request: Request) -> bool:
-    """False if the node surely lacks capacity without the claim too. With windows or services, sums do not tell."""
-    return node.timed or bool(node.services) or node.free.plus(claim.amounts).covers(request.asked)
+def _may_make_room(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
+    """The claims that are large enough to free the missing capacity. With windows or services, sums do not tell."""
+    sizes = {claim.amounts for claim in node.claims.values()}
+    if not (node.timed or node.services):
+        sizes = {size for size in sizes if node.free.plus(size).covers(request.asked)}
+    return [(allocation, claim) for allocation, claim in node.claims.items() if claim.amounts in sizes]
 
 
 def _delete_reservation(claim: Claim, now: float | None) -> tuple[str, str]:
@@ -246,8 +249,8 @@ def next_name(fleet: FleetView, pool: str, tier: str) -> str:
     candidates = [f"{stem}{chr(code)}" for code in range(ord(letter) + 1, ord("z") + 1)] if letter else []
     first = int(number or 0) + 1
     prefix = stem if number else f"{names[-1].rstrip('`').rstrip('-')}-"
-    candidates += [f"{prefix}{at}" for at in range(first, first + 10_000)]
-    return next(name for name in candidates if fleet.node(name) is None)
+    numbered = (f"{prefix}{at}" for at in count(first))
+    return next(name for name in chain(candidates, numbered) if fleet.node(name) is None)
 
 
 def describe_node(node: NodeView) -> str:
