@@ -136,7 +136,7 @@ class Served:
         await asyncio.wait_for(self._until_none_is_due(), LONGEST_SECONDS)
 
     async def _until_none_is_due(self) -> None:
-        due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane = 0 AND available_at < ?)"
+        due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane IN (0, 2) AND available_at < ?)"
         while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
             await asyncio.sleep(LOOK_SECONDS)
 

@@ -10,6 +10,7 @@ from sqlalchemy import bindparam, delete, func, insert, select
 
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
+from rmctl.store.db.numbering import Numbering
 from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import changes
 from rmctl.store.db.transaction import Tx
@@ -18,6 +19,7 @@ from rmctl.store.specs.texts import document_in_log
 
 ChangeType = Literal["ADDED", "MODIFIED", "DELETED"]
 
+REVISIONS = Numbering(changes.c.revision)
 _insert = prepared(insert(changes))
 _head = prepared(select(func.coalesce(func.max(changes.c.revision), 0)))
 _oldest = prepared(select(func.coalesce(func.min(changes.c.revision), 0)))
@@ -39,9 +41,11 @@ def append(tx: Tx, type_: ChangeType, ref: Ref, uid: str, document: Document | s
 
     Readers of the log get the number as `resourceVersion` in the metadata of the document.
     """
-    inserted = tx.write(
+    revision = REVISIONS.take(tx)
+    tx.defer(
         _insert,
         {
+            "revision": revision,
             "at": tx.now,
             "type": type_,
             "kind": ref.kind,
@@ -51,7 +55,6 @@ def append(tx: Tx, type_: ChangeType, ref: Ref, uid: str, document: Document | s
             "document": document if isinstance(document, str) else canonical(document),
         },
     )
-    revision: int = inserted.lastrowid
     tx.notify(RevisionAdded(revision))
     return revision
 

@@ -133,6 +133,8 @@ class EffectClaim:
     record: EffectRecord
     token: str
     lease_generation: int
+    expires_at: float = 0.0
+    """In unix seconds, if it is known."""
 
 
 def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
@@ -156,7 +158,8 @@ def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
         available_at=tx.now,
     )
     known = tx.known("effects", owner.uid)
-    if tx.write(_insert, row_of(new)).rowcount:
+    is_new = known is not None and all(one.key != effect.key for one in known)
+    if tx.defer(_insert, row_of(new), owner.uid, certain=is_new):
         if known is not None:
             tx.keep("effects", owner.uid, tuple(sorted((*known, new), key=_order)))
         tx.notify(EffectDue(effect.provider, tx.now))
@@ -177,7 +180,7 @@ def find(tx: Tx, uid: str, key: str) -> EffectRecord | None:
 
 def list_of(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
     """All effects of a resource, oldest first."""
-    return tx.cached("effects", uid, lambda: tuple(map(record_of, tx.execute(_list_of_owner, {"u": uid}))))
+    return tx.cached("effects", uid, lambda: tuple(map(record_of, tx.lookup(_list_of_owner, {"u": uid}, uid))))
 
 
 def _order(record: EffectRecord) -> tuple[float, str]:
@@ -236,7 +239,7 @@ def claim(
             }
         )
         claimed = changed(found, attempts=row.attempts + 1, started_at=tx.now)
-        claims.append(EffectClaim(claimed, raw, row.lease_generation + 1))
+        claims.append(EffectClaim(claimed, raw, row.lease_generation + 1, tx.now + lease))
     if updates:
         known = {one.record.uid: tx.known("effects", one.record.uid) for one in claims}
         tx.write(_claim, updates)
@@ -317,7 +320,8 @@ def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
         "expires_at": None,
     }
     known = tx.known("effects", claim.record.uid)
-    if tx.write(_update_claimed, {**guard, **values}).rowcount == 0:
+    is_ours = tx.now < claim.expires_at and claim.record in (known or ())
+    if not tx.defer(_update_claimed, {**guard, **values}, claim.record.uid, certain=is_ours):
         raise ClaimLost(claim.record.id)
     _keep_changed(tx, claim.record.uid, known, claim.record.key, values)
     return changed(claim.record, **values)

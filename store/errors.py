@@ -139,3 +139,11 @@ class OutOfStep(Failed):
 class StreamMoved(StoreError):
     def __init__(self, node: str) -> None:
         super().__init__(f"{node} has a newer connection, or its server was taken for lost: connect again")
+
+
+class TransactionLost(StoreError):
+    """The database gave up the whole transaction: nothing of it is stored."""
+
+
+class RunAgain(TransactionLost):
+    """A failure cannot be undone alone: the writer runs the transaction again, statement by statement."""

@@ -15,6 +15,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.event import AUDIT, Event, Severity
 from rmctl.store import changes
+from rmctl.store.db.numbering import Numbering
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import events as table
 from rmctl.store.db.transaction import Tx
@@ -26,6 +27,8 @@ KEEP_NORMAL = 50
 KEEP_WARNING = 100
 KEEP_AUDIT = 1000
 """Rows kept for each resource. Each severity has its own limit, so that many events of one do not evict the others."""
+MOST_KNOWN = 12
+"""The writer remembers the events of a new resource until it has so many."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +58,8 @@ _known = prepared(
 )
 """The row of an equal event, and how many rows there are."""
 _by_id = prepared(select(table).where(table.c.id == bindparam("i")))
+_numbers = Numbering(table.c.id)
+_titles = prepared(select(table.c.type, table.c.message).where(table.c.uid == bindparam("u")).order_by(table.c.id))
 _insert = prepared(insert(table))
 _delete = prepared(delete(table).where(table.c.id == bindparam("i")))
 _raise_count = prepared(update(table).where(table.c.id == bindparam("b_id")))
@@ -74,12 +79,15 @@ def add(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
 
     Raises TooLarge for a payload over 64 KiB.
     """
-    known = tx.execute(_known, {"u": uid, "t": event.type, "s": event.severity, "m": event.message}).first()
+    titles = tx.known("events", uid)
+    if titles is not None and (event.type, event.message) not in titles:
+        return add_new(tx, ref, uid, event)
+    known = tx.lookup(_known, {"u": uid, "t": event.type, "s": event.severity, "m": event.message}, uid).first()
     if known.same is None:
         number = add_new(tx, ref, uid, event)
     else:
         number = int(known.same)
-        _count_up(tx, tx.execute(_by_id, {"i": number}).first(), ref, event)
+        _count_up(tx, tx.lookup(_by_id, {"i": number}, uid).first(), ref, event)
     rows = (known.audit if event.type == AUDIT else known.others) + (known.same is None)
     if rows > _most(event):
         _trim(tx, uid, event)
@@ -95,9 +103,11 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     """Record an event that cannot have an equal one yet. Surplus rows are deleted by the next `add`."""
     payload = _bounded(event)
     revision = _append(tx, "ADDED", ref, uid, event, payload, count=1, first=tx.now)
-    inserted = tx.write(
+    number, titles = _numbers.take(tx), tx.known("events", uid)
+    tx.defer(
         _insert,
         {
+            "id": number,
             "uid": uid,
             "kind": ref.kind,
             "project": ref.project,
@@ -111,18 +121,20 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
             "last_at": tx.now,
             "revision": revision,
         },
+        uid,
     )
+    if titles is not None and len(titles) < MOST_KNOWN and event.message.isprintable():  # else it may be stored altered
+        tx.keep("events", uid, (*titles, (event.type, event.message)))
     tx.notify(EventRecorded(ref, event.type))
-    return int(inserted.lastrowid)
+    return number
 
 
 def _count_up(tx: Tx, found: Row[Any], ref: Ref, event: Event) -> None:
     payload = _bounded(event)
     count = found._mapping["count"] + 1
     revision = _append(tx, "MODIFIED", ref, found.uid, event, payload, count=count, first=found.first_at)
-    tx.write(
-        _raise_count, {"b_id": found.id, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
-    )
+    values = {"b_id": found.id, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
+    tx.defer(_raise_count, values, found.uid)
     tx.notify(EventRecorded(ref, event.type))
 
 
@@ -177,6 +189,11 @@ def list_for(
     return tuple(map(_read, tx.execute(statement)))
 
 
+def list_titles(tx: Tx, uid: str) -> tuple[tuple[str, str], ...]:
+    """The type and the message of each event of a resource, oldest first."""
+    return tuple((row.type, row.message) for row in tx.execute(_titles, {"u": uid}))
+
+
 def latest(tx: Tx, limit: int, among: int) -> tuple[EventRecord, ...]:
     """The newest events of the fleet that people or failures caused, newest first. Searches `among` so many only."""
     newest = select(table).order_by(table.c.revision.desc()).limit(among).subquery()
@@ -196,7 +213,7 @@ def _trim(tx: Tx, uid: str, event: Event) -> None:
         rows = tx.execute(_surplus, {"u": uid, "s": event.severity, "keep": _most(event)})
     surplus = [{"i": row.id} for row in rows]
     if surplus:
-        tx.write(_delete, surplus)
+        tx.write(_delete, surplus, uid)
 
 
 def _read(row: Row[Any]) -> EventRecord:

@@ -101,7 +101,7 @@ _upsert_tail = prepared(
 
 
 def facts(tx: Tx, node: str) -> NodeFacts | None:
-    found = tx.cached("node_facts", node, lambda: tuple(map(_read_facts, tx.execute(_facts, {"n": node}))))
+    found = tx.cached("node_facts", node, lambda: tuple(map(_read_facts, tx.lookup(_facts, {"n": node}, node))))
     return found[0] if found else None
 
 
@@ -167,7 +167,7 @@ def restart_clocks(tx: Tx) -> None:
 
 def set_report_seq(tx: Tx, node: str, seq: int) -> None:
     known = tx.known("node_facts", node)
-    tx.write(_update_facts, {"b_node": node, "report_seq": seq})
+    tx.defer(_update_facts, {"b_node": node, "report_seq": seq}, node, certain=bool(known))
     if known is not None:
         tx.keep("node_facts", node, tuple(changed(one, report_seq=seq) for one in known))
 
@@ -181,7 +181,7 @@ def drop_facts(tx: Tx, node: str) -> None:
 def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -> tuple[Instance, ...]:
     """Instances of a job, of a node or of all, by uid and id."""
     if uid is not None:
-        found = tx.cached("instances", uid, lambda: _read_instances(tx.execute(_instances_of, {"u": uid})))
+        found = tx.cached("instances", uid, lambda: _read_instances(tx.lookup(_instances_of, {"u": uid}, uid)))
     else:
         found = _read_instances(tx.execute(_instances) if node is None else tx.execute(_instances_on, {"n": node}))
     return found if node is None else tuple(i for i in found if i.node == node)
@@ -195,9 +195,8 @@ def ended_at_once(tx: Tx, node: str, since: float, within: float) -> tuple[Insta
 
 def put_instance(tx: Tx, instance: Instance) -> None:
     known = tx.known("instances", instance.uid)
-    tx.write(
-        _upsert_instance, {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
-    )
+    values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
+    tx.defer(_upsert_instance, values, instance.uid)
     if known is not None:
         others = (one for one in known if one.id != instance.id)
         tx.keep("instances", instance.uid, tuple(sorted((*others, instance), key=_order)))

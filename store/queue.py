@@ -17,7 +17,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import queue as table
-from rmctl.store.db.tables import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.db.wakes import Woken
 from rmctl.store.errors import ClaimLost
@@ -29,8 +28,10 @@ FAILING_SECONDS = 1.0
 """Least time between two runs of a failing key, whatever wakes it."""
 RERUNS = 5
 """This many conflicts in a row are rerun at once; the next one counts as an error."""
-HERE, DEFINED = 0, 1
-"""The lanes of built-in kinds and of kinds that files define."""
+HERE, DEFINED, BULK = 0, 1, 2
+"""The lanes of built-in kinds, of kinds that files define, and of the new bundles of a large apply."""
+BULK_FROM = 32
+"""New bundles wait in the lane BULK once their transaction has woken so many keys."""
 HEAD_STARTS = {"interruption": 120.0, "drain": 60.0}
 """Keys of these kinds are served as if they had been due for this many seconds more."""
 Due = Row[Any] | Woken
@@ -64,6 +65,7 @@ _enqueue = prepared(
                 ),
             ),
             "wakes": table.c.wakes + 1,
+            "lane": _put.excluded.lane,
         },
     )
 )
@@ -115,6 +117,7 @@ _release = prepared(
         token_hash=None,
         expires_at=None,
         claimed_wakes=None,
+        lane=bindparam("to"),
         errors=bindparam("e"),
         conflicts=bindparam("c"),
         available_at=bindparam("at"),
@@ -161,13 +164,13 @@ def enqueue(tx: Tx, ref: Ref, at: float | None = None) -> None:
     tx.notify(KeyDue(ref, due))
 
 
-def _put_row(tx: Tx, ref: Ref, due: float) -> None:
+def _put_row(tx: Tx, ref: Ref, due: float, lane: int | None = None) -> None:
     if tx.kept is not None:
         earlier = tx.kept.wakes.take(ref)
         due = due if earlier is None else min(due, earlier)
         tx.kept.wakes.mark_unqueued(ref, False)
     _changes(tx, ref)
-    tx.write(_enqueue, {**_key_values(ref), "at": due, "now": due, "lane": lane_of(ref)})
+    tx.defer(_enqueue, {**_key_values(ref), "at": due, "now": due, "lane": lane or lane_of(ref)}, ref)
 
 
 def write_wakes(tx: Tx) -> None:
@@ -177,10 +180,15 @@ def write_wakes(tx: Tx) -> None:
             _put_row(tx, ref, at)
 
 
-def expect_new(tx: Tx, ref: Ref) -> None:
-    """A resource of this name is being created: its key has no row."""
+def enqueue_new(tx: Tx, ref: Ref) -> None:
+    """Wake the key of a new resource, which has no row. Bundles that come in bulk wait in a lane of their own."""
     if tx.kept is not None and lane_of(ref) == HERE:
         tx.kept.wakes.mark_unqueued(ref)
+        if ref.kind == "bundle" and len(tx.kept.wakes.due) >= BULK_FROM:
+            _put_row(tx, ref, tx.now, BULK)
+            tx.notify(KeyDue(ref, tx.now))
+            return
+    enqueue(tx, ref)
 
 
 def lane_of(ref: Ref) -> int:
@@ -229,6 +237,11 @@ def due_keys(tx: Tx, limit: int) -> list[Due]:
     return sorted(rows, key=lambda row: row.available_at - HEAD_STARTS.get(row.kind, 0.0))[:limit]
 
 
+def due_in_bulk(tx: Tx, limit: int) -> list[Due]:
+    """The next bundles of large applies, for `take`."""
+    return list(_due_rows(tx, limit, BULK))
+
+
 def take(tx: Tx, due: Due, *, token: Callable[[], str], backoff: Backoff) -> Claim | None:
     """Take a key to reconcile it within this transaction, without a lease. None if it is not due any more."""
     ref, row = Ref(due.kind, due.name, due.project), cast("Any", due)
@@ -237,7 +250,7 @@ def take(tx: Tx, due: Due, *, token: Callable[[], str], backoff: Backoff) -> Cla
         if since is not None:
             return Claim(ref, token(), 0, NO_ROW, 0, 0, math.inf, since, taken_at=tx.now)
     if tx.kept is None or ref in tx.kept.queued or isinstance(due, Woken):
-        row = tx.execute(_row, _key_values(ref)).first()
+        row = tx.lookup(_row, _key_values(ref), ref).first()
     if row is None or row.available_at > tx.now:
         return None
     if row.token_hash is not None:
@@ -289,7 +302,7 @@ def check_claim(tx: Tx, claim: Claim) -> int:
     """Check a claim before its pass writes anything, and return the wakes of the key so far. Raises ClaimLost."""
     if _has_no_row(tx, claim):
         return NO_ROW + (tx.kept is not None and claim.ref in tx.kept.wakes.due)
-    wakes = tx.execute(_find_wakes, _claim_values(tx, claim)).scalar_one_or_none()
+    wakes = tx.lookup(_find_wakes, _claim_values(tx, claim), claim.ref).scalar_one_or_none()
     if wakes is None:
         raise ClaimLost(claim.ref)
     return int(wakes)
@@ -306,11 +319,17 @@ def settle(tx: Tx, claim: Claim) -> None:
     if _has_no_row(tx, claim):
         return
     claim = _with_row(tx, claim)
-    if tx.write(_settle, {**_claim_values(tx, claim), "w": claim.wakes}).rowcount == 0:
+    values = {**_claim_values(tx, claim), "w": claim.wakes}
+    if not tx.defer(_settle, values, claim.ref, certain=_is_untouched(tx, claim)):
         check_claim(tx, claim)
         _end_claim(tx, claim, at=tx.now, errors=0, conflicts=0)
     elif tx.kept is not None and lane_of(claim.ref) == HERE:
         tx.kept.wakes.mark_unqueued(claim.ref)
+
+
+def _is_untouched(tx: Tx, claim: Claim) -> bool:
+    """Whether the row is as this transaction has taken it."""
+    return claim.taken_at is not None and tx.kept is not None and claim.ref not in tx.kept.queued
 
 
 def _has_no_row(tx: Tx, claim: Claim) -> bool:
@@ -365,21 +384,10 @@ def release(tx: Tx, claim: Claim) -> None:
 
 def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) -> None:
     claim = _with_row(tx, claim)
+    certain = _is_untouched(tx, claim)
     _changes(tx, claim.ref)
-    if (
-        tx.write(
-            _release,
-            {
-                **_claim_values(tx, claim),
-                "at": at,
-                "since": at,
-                "e": errors,
-                "c": conflicts,
-                "ran": claim.taken_at,
-            },
-        ).rowcount
-        == 0
-    ):
+    values = {"at": at, "since": at, "e": errors, "c": conflicts, "ran": claim.taken_at, "to": lane_of(claim.ref)}
+    if not tx.defer(_release, {**_claim_values(tx, claim), **values}, claim.ref, certain=certain):
         raise ClaimLost(claim.ref)
     tx.notify(KeyDue(claim.ref, at))
 
@@ -450,24 +458,6 @@ def oldest_due(tx: Tx) -> float | None:
         select(func.min(table.c.available_at)).where(table.c.available_at <= tx.now)
     ).scalar_one_or_none()
     return found
-
-
-def rebuild(tx: Tx) -> tuple[int, int]:
-    """Make every resource due now, and drop keys without a resource. Claims are not affected.
-
-    Returns how many keys were woken and how many were dropped.
-    """
-    resource = select(resources.c.uid).where(
-        resources.c.kind == table.c.kind, resources.c.project == table.c.project, resources.c.name == table.c.name
-    )
-    write_wakes(tx)
-    dropped = int(tx.write(delete(table).where(~resource.exists())).rowcount)
-    tx.write(update(table).where(table.c.token_hash.is_(None)).values(errors=0, conflicts=0, available_at=tx.now))
-    woken = 0
-    for row in tx.execute(select(resources.c.kind, resources.c.project, resources.c.name)).all():
-        enqueue(tx, Ref(row.kind, row.name, row.project))
-        woken += 1
-    return woken, dropped
 
 
 def _claim_values(tx: Tx, claim: Claim) -> dict[str, Any]:

@@ -77,7 +77,7 @@ def find(tx: Tx, ref: Ref) -> AnyResource | None:
     known = None if kept is None else kept.find(ref)
     if known is not None or (kept is not None and kept.is_missing(ref)):
         return known
-    row = tx.execute(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}).first()
+    row = tx.lookup(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}, ref).first()
     if row is not None:
         return _read(tx, row)
     if kept is not None:
@@ -99,7 +99,7 @@ def _read(tx: Tx, row: Any) -> AnyResource:
 def contains(tx: Tx, ref: Ref) -> bool:
     if tx.kept is not None and tx.kept.find(ref) is not None:
         return True
-    return tx.execute(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}).first() is not None
+    return tx.lookup(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}, ref).first() is not None
 
 
 def get(tx: Tx, ref: Ref) -> AnyResource:
@@ -114,14 +114,14 @@ def by_uid(tx: Tx, uid: str) -> AnyResource | None:
     known = None if tx.kept is None else tx.kept.by_uid(uid)
     if known is not None:
         return known
-    row = tx.execute(_by_uid, {"u": uid}).first()
+    row = tx.lookup(_by_uid, {"u": uid}, uid).first()
     return None if row is None else _read(tx, row)
 
 
 def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource, ...]:
     """The resources of a kind by project and name, in one project or in all."""
     rows = (
-        tx.execute(_all_of_kind, {"k": kind})
+        tx.lookup(_all_of_kind, {"k": kind}, kind)
         if project is None
         else tx.execute(_all_in_project, {"k": kind, "p": project})
     )
@@ -136,7 +136,7 @@ def pending_jobs(tx: Tx, pool: str) -> tuple[AnyResource, ...]:
 def children(tx: Tx, uid: str) -> tuple[AnyResource, ...]:
     known = _kept_all(tx, "owned", uid)
     if known is None:
-        known = tuple(_read(tx, row) for row in tx.execute(_owned, {"o": uid}))
+        known = tuple(_read(tx, row) for row in tx.lookup(_owned, {"o": uid}, uid))
         tx.keep("owned", uid, tuple(one.ref for one in known))
     return known
 
@@ -203,7 +203,7 @@ def create(
     )
     new = with_texts(new)
     new = changed(new, resource_version=changes.append(tx, "ADDED", ref, new.uid, change_of(tx, new)))
-    tx.write(
+    tx.defer(
         _insert,
         {
             **row_of(new),
@@ -214,6 +214,7 @@ def create(
             "owner": owner,
             "created_at": tx.now,
         },
+        *_keys(new),
     )
     new = _keep(tx, new)
     if uid is None:
@@ -224,14 +225,18 @@ def create(
     events.add_new(tx, ref, new.uid, Event("ResourceCreated", "created"))
     write_hooks.after_write(tx, new)
     tx.notify(ResourceWritten(new))
-    queue.expect_new(tx, ref)
-    queue.enqueue(tx, ref)
+    queue.enqueue_new(tx, ref)
     return new
+
+
+def _keys(resource: AnyResource) -> tuple[Ref | str | None, ...]:
+    """Those by which its row is looked up."""
+    return resource.ref, resource.ref.kind, resource.uid, resource.owner
 
 
 def _know_new(tx: Tx, uid: str) -> None:
     """Nothing belongs to a new resource yet."""
-    for list_ in ("owned", "allocations", "instances", "effects"):
+    for list_ in ("owned", "allocations", "instances", "effects", "events"):
         tx.keep(list_, uid, ())
 
 
@@ -337,7 +342,8 @@ def check(tx: Tx, resource: AnyResource) -> None:
 def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
     new = with_texts(new)
     stored = changed(new, resource_version=changes.append(tx, "MODIFIED", new.ref, new.uid, change_of(tx, new)))
-    if tx.write(_update, {**row_of(stored), "b_uid": old.uid, "b_version": old.resource_version}).rowcount == 0:
+    values = {**row_of(stored), "b_uid": old.uid, "b_version": old.resource_version}
+    if not tx.defer(_update, values, *_keys(old), certain=tx.kept is not None and tx.kept.find(old.ref) is old):
         check(tx, old)
     stored = _keep(tx, stored)
     _replace_labels(tx, stored, old.labels)

@@ -24,6 +24,8 @@ from rmctl.store.notifications import RevisionAdded
 
 log = structlog.get_logger("rmctl.store")
 T = TypeVar("T")
+CACHE_KIB = 16 * 1024
+"""The pages that the writer keeps: uids are random, so each new row needs another page of their indexes."""
 
 
 class Store:
@@ -54,7 +56,8 @@ class Store:
 
     def _open_writer(self) -> tuple[PinnedConnection, Writer]:
         connection = PinnedConnection(self.engine.connect())
-        connection.driver.execute("PRAGMA temp_store=MEMORY")  # else the savepoint of each pass is written to a file
+        connection.driver.execute("PRAGMA temp_store=MEMORY")  # else savepoints are written to a file
+        connection.driver.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
         return connection, Writer(self._environment, connection, self._listeners, queue.write_wakes)
 
     @property

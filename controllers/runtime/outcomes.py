@@ -16,9 +16,9 @@ from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import events, queue, resources
-from rmctl.store.db.transaction import TransactionLost, Tx
+from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
-from rmctl.store.errors import ClaimLost, Conflict, Corrupt, Failed, TooLarge
+from rmctl.store.errors import ClaimLost, Conflict, Corrupt, Failed, TooLarge, TransactionLost
 from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 
@@ -82,6 +82,8 @@ class Outcomes:
         except (Failed, TransactionLost):
             raise
         except Exception as error:  # an error in a controller delays its own key, and never stops the server
+            if isinstance(failed := translate_error(error), Failed) and not tx.is_open:
+                raise TransactionLost from failed
             outcome = "failed"
             about["reason"] = str(error) if isinstance(error, ExpectedFailure) else type(error).__name__
             if not isinstance(error, ExpectedFailure):

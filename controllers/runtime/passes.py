@@ -40,7 +40,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import Failed, InsufficientCapacity
+from rmctl.store.errors import Failed, InsufficientCapacity, RunAgain
 from rmctl.store.notifications import KeyDue
 from rmctl.store.queue import Claim
 from rmctl.store.store import Store, notes_of
@@ -48,8 +48,10 @@ from rmctl.store.store import Store, notes_of
 log = structlog.get_logger("rmctl.pass")
 TOGETHER = 256
 """At most so many passes share a transaction."""
-IN_A_ROW = 16
+IN_A_ROW = 32
 """So many due keys are looked up at once."""
+BULK_EVERY = 512
+"""A large apply waits for so many other passes at most."""
 SLOW_SECONDS = 0.05
 """After this long a transaction ends, so that other writes do not wait."""
 GATHER_SECONDS = 0.01
@@ -101,6 +103,8 @@ class Passes:
         self._stopping = False
         self._task: Task | None = None
         self.ran = 0
+        self._bulk_turn = BULK_EVERY
+        """The number of passes at which a large apply goes on in any case."""
 
     def start(self) -> None:
         self._store.add_commit_hook(self)
@@ -147,7 +151,10 @@ class Passes:
                         break
             self._waker.run(tx)
             self._waker.start_timer()
-            return queue.next_due(tx)
+            times = (queue.next_due(tx, lane) for lane in (queue.HERE, queue.BULK))
+            return min((at for at in times if at is not None), default=None)
+        except RunAgain:
+            raise
         except BaseException as error:
             self._rests_until = began + REST_SECONDS
             log.warning("no pass can run", error=f"{type(error).__name__}: {error}")
@@ -158,9 +165,16 @@ class Passes:
         return f"{self._started_at}/{self.ran}"
 
     def _due_keys(self, tx: Tx, left: int) -> list[queue.Due]:
-        """The next keys. Few at a time, since an urgent one may become due meanwhile."""
-        tx.now = self._environment.now()
-        return queue.due_keys(tx, min(left, IN_A_ROW))
+        """The next keys. Few at a time, since an urgent one may become due meanwhile.
+
+        The bundles of a large apply begin when nothing else is due, so that work under way is finished first.
+        """
+        tx.now, limit = self._environment.now(), min(left, IN_A_ROW)
+        keys = queue.due_keys(tx, limit)
+        if keys and self.ran < self._bulk_turn:
+            return keys
+        self._bulk_turn = self.ran + BULK_EVERY
+        return queue.due_in_bulk(tx, limit) or keys
 
     def committed(self, next_due: float | None) -> None:
         """Let the dispatcher look again when to begin the next transaction."""

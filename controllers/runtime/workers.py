@@ -14,7 +14,7 @@ import structlog
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
-from rmctl.store.errors import Failed
+from rmctl.store.errors import Failed, RunAgain
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.crew")
@@ -191,6 +191,8 @@ class WorkerPool(Generic[C]):
         try:
             claims = self._source.take(tx, limit) if limit > 0 else ()
             return claims, len(claims) >= limit, self._source.next_due(tx) if self._polling else None
+        except RunAgain:
+            raise
         except Exception as error:
             if isinstance(failed := translate_error(error), Failed):
                 log.warning("claiming failed", crew=self._name, error=str(failed))

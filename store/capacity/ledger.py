@@ -8,11 +8,21 @@ from typing import Any
 from sqlalchemy import Integer, Row, bindparam, delete, func, insert, or_, select, update
 from sqlalchemy.dialects.sqlite import insert as upsert
 
+from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity import device_bookings, placement_log, windows
 from rmctl.store.capacity.allocation_rows import allocation_of, allocation_values
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import allocations, labels, node_blocks, node_scalars, pool_rollup, port_claims, resources
+from rmctl.store.db.tables import (
+    TIMED,
+    allocations,
+    labels,
+    node_blocks,
+    node_scalars,
+    pool_rollup,
+    port_claims,
+    resources,
+)
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.notifications import BlocksChanged, Released, Reserved, RoomSet
@@ -44,11 +54,6 @@ _give = prepared(
     .values(allocated=node_scalars.c.allocated - bindparam("a"))
 )
 _scalars = prepared(select(node_scalars).where(node_scalars.c.node == bindparam("n")).order_by(node_scalars.c.resource))
-_free = prepared(
-    select(node_scalars.c.capacity - node_scalars.c.allocated).where(
-        node_scalars.c.node == bindparam("n"), node_scalars.c.resource == bindparam("r")
-    )
-)
 _port = prepared(upsert(port_claims).on_conflict_do_nothing())
 _free_ports = prepared(delete(port_claims).where(port_claims.c.allocation == bindparam("i")))
 _put_scalar = upsert(node_scalars)
@@ -137,27 +142,46 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
     own = "" if allocation.tenant is None else f"dedicated={allocation.tenant}"
     barring = {"n": allocation.node, "own": own, "lease": int(allocation.lease)}
     barring |= {"leased": int(_in_leased_node(tx, allocation)), "service": int(allocation.service)}
-    if tx.execute(_barred, barring).first() is not None:
+    if block_rows(tx, allocation.node) and tx.execute(_barred, barring).first() is not None:
         raise InsufficientCapacity(allocation.node, f"{allocation.node} is no longer schedulable")
     lacking = missing_label(tx, allocation.node, labels or {})
     if lacking is not None:
         raise InsufficientCapacity(allocation.node, f"{allocation.node} no longer has label {lacking}")
     device_bookings.book(tx, allocation)
-    extra = windows.required(tx, allocation)
-    for resource, amount in scalars(allocation):
-        values = {"n": allocation.node, "r": resource, "a": amount, "x": extra[resource]}
-        if amount and tx.write(_take, values).rowcount == 0:
-            raise InsufficientCapacity(allocation.node, f"{allocation.node} has not enough free {resource}")
+    _take_amounts(tx, allocation)
     for port in allocation.ports:
         if tx.write(_port, {"node": allocation.node, "port": port, "allocation": allocation.id}).rowcount == 0:
             raise InsufficientCapacity(allocation.node, f"port {port} of {allocation.node} is already in use")
-    tx.write(_insert, {**allocation_values(allocation), "created_at": tx.now})
+    values = {**allocation_values(allocation), "created_at": tx.now}
+    tx.defer(_insert, values, allocation.uid, allocation.node, TIMED if allocation.timed else None)
     if known is not None:
         tx.keep("allocations", allocation.uid, tuple(sorted((*known, allocation), key=_id)))
     _roll(tx, allocation.pool, {r: (0, a) for r, a in scalars(allocation) if a})
     tx.notify(Reserved(allocation, placement_log.log_claim(tx, allocation)))
     for changed in windows.extend(tx, allocation):
         tx.notify(Reserved(changed, placement_log.log_claim(tx, changed)))
+
+
+def _take_amounts(tx: Tx, allocation: Allocation) -> None:
+    """The statement has the last word, also if the amounts in memory are enough."""
+    node, extra = allocation.node, windows.required(tx, allocation)
+    free = dict(free_amounts(tx, node))
+    for resource, amount in scalars(allocation):
+        if amount:
+            values = {"n": node, "r": resource, "a": amount, "x": extra[resource]}
+            if not tx.defer(_take, values, node, certain=resource in free and extra[resource] <= free[resource]):
+                raise InsufficientCapacity(node, f"{node} has not enough free {resource}")
+            free[resource] -= amount
+    tx.keep("node_scalars", node, tuple(free.items()))
+
+
+def free_amounts(tx: Tx, node: str) -> tuple[tuple[str, int], ...]:
+    """Each resource of a node with its unclaimed amount."""
+
+    def read() -> tuple[tuple[str, int], ...]:
+        return tuple((row.resource, row.capacity - row.allocated) for row in tx.lookup(_scalars, {"n": node}, node))
+
+    return tx.cached("node_scalars", node, read)
 
 
 def _in_leased_node(tx: Tx, allocation: Allocation) -> bool:
@@ -205,13 +229,13 @@ def list_allocations(
     if uid is not None:
         found = _list_of(tx, uid)
     else:
-        rows = tx.execute(_listed) if node is None else tx.execute(_listed_on, {"n": node})
+        rows = tx.execute(_listed) if node is None else tx.lookup(_listed_on, {"n": node}, node)
         found = tuple(map(allocation_of, rows))
     return tuple(a for a in found if pool in (None, a.pool) and node in (None, a.node))
 
 
 def _list_of(tx: Tx, uid: str) -> tuple[Allocation, ...]:
-    return tx.cached("allocations", uid, lambda: tuple(map(allocation_of, tx.execute(_listed_of, {"u": uid}))))
+    return tx.cached("allocations", uid, lambda: tuple(map(allocation_of, tx.lookup(_listed_of, {"u": uid}, uid))))
 
 
 def _id(allocation: Allocation) -> str:
@@ -265,7 +289,7 @@ def blocks(tx: Tx, node: str) -> tuple[str, ...]:
 
 def block_rows(tx: Tx, node: str) -> tuple[Row[Any], ...]:
     """The reason, cause and start of each block of a node."""
-    return tuple(tx.execute(_blocks, {"n": node}))
+    return tx.cached("node_blocks", node, lambda: tuple(tx.execute(_blocks, {"n": node})))
 
 
 def rollup(tx: Tx, pool: str) -> dict[str, tuple[int, int]]:
@@ -285,7 +309,7 @@ def sum_claims(tx: Tx, pool: str) -> dict[str, int]:
 def _roll(tx: Tx, pool: str, deltas: dict[str, tuple[int, int]]) -> None:
     for resource, (capacity, allocated) in deltas.items():
         if capacity or allocated:
-            tx.write(_add_rollup, {"pool": pool, "resource": resource, "capacity": capacity, "allocated": allocated})
+            tx.defer(_add_rollup, {"pool": pool, "resource": resource, "capacity": capacity, "allocated": allocated})
 
 
 def all_rooms(tx: Tx) -> dict[str, dict[str, tuple[int, int]]]:
@@ -304,8 +328,9 @@ def all_blocks(tx: Tx) -> dict[str, tuple[str, ...]]:
 
 def missing_label(tx: Tx, node: str, required: Mapping[str, str]) -> str | None:
     """The first label that a node lacks, or has with another value, as `KEY` or `KEY=VALUE`."""
+    known = None if tx.kept is None else tx.kept.find(Ref("node", node))
     for key, value in required.items():
-        found = tx.execute(_value, {"n": node, "k": key}).scalar_one_or_none()
+        found = known.labels.get(key) if known else tx.execute(_value, {"n": node, "k": key}).scalar_one_or_none()
         if found is None or value not in (ANY_VALUE, found):
             return key if value == ANY_VALUE else f"{key}={value}"
     return None

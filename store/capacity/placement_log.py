@@ -14,12 +14,14 @@ from rmctl.resources.devices import Device
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import changes
 from rmctl.store.capacity import allocation_rows
+from rmctl.store.db.numbering import Numbering
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import placement_log
 from rmctl.store.db.transaction import Tx
 
 DEVICES, CLAIM = "devices", "claim"
 
+_numbers = Numbering(placement_log.c.id)
 _insert = prepared(insert(placement_log))
 _head = prepared(select(func.coalesce(func.max(placement_log.c.id), 0)))
 _newest = (
@@ -65,17 +67,23 @@ def claims_at(tx: Tx, number: int) -> tuple[Allocation, ...]:
 
 
 def compact(tx: Tx) -> int:
-    """Delete the entries from before the oldest revision that no replay needs. Returns their number."""
+    """Delete the entries from before the oldest revision that no replay needs. Returns their number.
+
+    The newest entry is kept, so that its number is not used again.
+    """
     newer, oldest = placement_log.alias(), changes.oldest(tx)
     same = and_(newer.c.kind == placement_log.c.kind, newer.c.name == placement_log.c.name)
     later = select(newer.c.id).where(same, newer.c.id > placement_log.c.id, newer.c.revision < oldest).exists()
     over = and_(placement_log.c.document == "", placement_log.c.revision < oldest)
-    return int(tx.write(delete(placement_log).where(or_(later, over))).rowcount)
+    return int(tx.write(delete(placement_log).where(or_(later, over), placement_log.c.id < head(tx))).rowcount)
 
 
 def _add(tx: Tx, kind: str, name: str, document: str) -> int:
-    values = {"kind": kind, "name": name, "revision": changes.head(tx), "document": document}
-    number: int = tx.write(_insert, values).lastrowid
+    number = _numbers.take(tx)
+    tx.defer(
+        _insert,
+        {"id": number, "kind": kind, "name": name, "revision": changes.REVISIONS.last(tx), "document": document},
+    )
     return number
 
 

@@ -53,7 +53,7 @@ def required(tx: Tx, allocation: Allocation) -> dict[str, int]:
     That is its own amount, less the claims of others that do not overlap with it or share its reservation.
     """
     start, end, at_once = window(allocation, tx.now)
-    rows = tx.execute(_timed, {"n": allocation.node}).all()
+    rows = tx.lookup(_timed, {"n": allocation.node}, TIMED).all()
     found = {}
     for resource, column in AMOUNTS.items():
         amount: int = getattr(allocation, column)

@@ -18,10 +18,10 @@ from contextlib import contextmanager, suppress
 from rmctl.store.cluster import commits, note_texts
 from rmctl.store.cluster.commits import Position
 from rmctl.store.db.kept import Kept
-from rmctl.store.db.transaction import PinnedConnection, TransactionLost, Tx
+from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.db.writer import Listener, Writer
 from rmctl.store.environment import Environment
-from rmctl.store.errors import OutOfStep, StoreError
+from rmctl.store.errors import OutOfStep, StoreError, TransactionLost
 
 BEHIND_SECONDS = 2.0
 """After so long without a transaction, a server catches up before it takes the lock: that may take a while."""

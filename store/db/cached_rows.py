@@ -11,6 +11,9 @@ OWNERS = {
     "allocations": ("uid", "b_uid"),
     "instances": ("uid", "b_uid"),
     "effects": ("uid", "b_uid"),
+    "events": ("uid",),
+    "node_scalars": ("node", "n"),
+    "node_blocks": ("node", "n"),
     "node_facts": ("node", "b_node"),
 }
 """The tables whose rows are kept, and the parameters of statements that name the owner of the rows."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict, namedtuple
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
-from sqlalchemy import Dialect
+from sqlalchemy import Dialect, TableClause
 from sqlalchemy.sql import ClauseElement
 from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.visitors import iterate
 
 Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
@@ -56,7 +58,7 @@ class Statement:
     all columns are texts and numbers, which the driver returns as they are.
     """
 
-    __slots__ = ("_forms", "_make", "element", "table")
+    __slots__ = ("_forms", "_make", "_reads", "element", "table")
 
     def __init__(self, element: ClauseElement) -> None:
         self.element = element
@@ -64,9 +66,24 @@ class Statement:
         """The table that the statement writes to; empty for a query."""
         self._forms: dict[str, dict[tuple[str, ...], tuple[str, Arguments]]] = defaultdict(dict)
         self._make: Any = None
+        self._reads: frozenset[str] | None = None
+
+    def reads(self) -> frozenset[str]:
+        """The tables of a query, and those of its subqueries."""
+        if self._reads is None:
+            self._reads = frozenset(one.name for one in iterate(self.element) if isinstance(one, TableClause))
+        return self._reads
+
+    def run_all(self, connection: Any, dialect: Dialect, rows: Sequence[Values]) -> int:
+        """Run a write for each of the values, which may name different columns. Returns how many rows it changed."""
+        changed = 0
+        for names, alike in groupby(rows, tuple):
+            sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
+            changed += connection.executemany(sql, list(map(arguments, alike))).rowcount
+        return changed
 
     def run(self, connection: Any, dialect: Dialect, values: dict[str, Any] | Sequence[Values] | None) -> Any:
-        """The rows of a query, or else the cursor of the driver, which has `rowcount` and `lastrowid`."""
+        """The rows of a query, or else the cursor of the driver, which has `rowcount`."""
         if values is None or isinstance(values, dict):
             given: Values = values or {}
             names = tuple(given)
@@ -104,7 +121,8 @@ def _arguments(names: tuple[str, ...], given: tuple[str, ...], constants: Values
         return lambda _values: ()
     if not set(names) <= set(given):
         fixed = {name: constants[name] for name in names if name not in given}
-        return lambda values: [values[name] if name in values else fixed[name] for name in names]
+        ordered = _arguments(names, names, constants)
+        return lambda values: ordered({**values, **fixed})
     if len(names) == 1:
         return lambda values: (values[names[0]],)
     return itemgetter(*names)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection
@@ -15,7 +15,8 @@ from rmctl.store.db.cached_rows import OWNERS
 from rmctl.store.db.kept import Kept
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.tables import resources
-from rmctl.store.errors import Failed, Full, ReadOnly, StoreError
+from rmctl.store.db.write_buffer import WriteBuffer
+from rmctl.store.errors import Failed, Full, ReadOnly, TransactionLost
 
 T = TypeVar("T")
 Follow = Callable[[Sequence[object]], None]
@@ -34,10 +35,11 @@ class PinnedConnection:
     through `connection`: they find the transaction open.
     """
 
-    __slots__ = ("connection", "dialect", "driver", "errors", "server")
+    __slots__ = ("buffer", "connection", "dialect", "driver", "errors", "server")
 
     def __init__(self, connection: Connection, server: str = "") -> None:
         self.server = server
+        self.buffer = WriteBuffer(self)
         self.connection = connection
         self.dialect = connection.dialect
         self.driver: Any = connection.connection.dbapi_connection
@@ -52,25 +54,17 @@ class PinnedConnection:
         self.driver.execute("BEGIN IMMEDIATE" if writing else "BEGIN")
 
     def commit(self) -> None:
+        self.buffer.flush()
+        self.buffer.reset()
         self.driver.execute("COMMIT")
         self._reset_sqlalchemy()
 
     def rollback(self) -> None:
         """Does no harm if SQLite has given up the transaction already."""
+        self.buffer.reset()
         if self.in_transaction:
             self.driver.execute("ROLLBACK")
         self._reset_sqlalchemy()
-
-    def savepoint(self) -> None:
-        self.driver.execute("SAVEPOINT request")
-
-    def release_savepoint(self) -> None:
-        self.driver.execute("RELEASE request")
-
-    def rollback_to_savepoint(self) -> None:
-        """Undo everything since the savepoint, and remove it."""
-        self.driver.execute("ROLLBACK TO request")
-        self.driver.execute("RELEASE request")
 
     def close(self) -> None:
         self.connection.close()
@@ -79,10 +73,6 @@ class PinnedConnection:
         """SQLAlchemy begins a transaction of its own for each statement that ran through `connection`."""
         if self.connection.in_transaction():
             self.connection.rollback()
-
-
-class TransactionLost(StoreError):
-    """The database gave up the whole transaction: nothing of it is stored."""
 
 
 class Tx:
@@ -100,6 +90,7 @@ class Tx:
         "_follow",
         "_followed",
         "_pinned",
+        "buffer",
         "connection",
         "corrupt_rows",
         "kept",
@@ -123,6 +114,7 @@ class Tx:
         self._pinned = pinned
         self._follow = follow
         self._followed = 0
+        self.buffer = pinned.buffer
         self.connection = pinned.connection
         self._driver = pinned.driver
         self._dialect = pinned.dialect
@@ -137,17 +129,44 @@ class Tx:
         """The id of this server among those of a shared store; empty if it has the store to itself."""
         return self._pinned.server
 
+    @property
+    def is_open(self) -> bool:
+        """False once the database has given it up."""
+        return self._pinned.in_transaction
+
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         """Rows of a prepared statement, or the result of a SQLAlchemy statement."""
         if isinstance(statement, Statement):
+            self.buffer.flush_for(statement)
             return statement.run(self._driver, self._dialect, parameters)
+        self.buffer.flush()
         return self.connection.execute(statement, parameters)
+
+    def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> Any:
+        """Like `execute`, for a query that finds no deferred row unless `defer` has got this key with it."""
+        self.buffer.flush_for(query, key)
+        return query.run(self._driver, self._dialect, parameters)
+
+    def defer(self, statement: Statement, values: dict[str, Any], *keys: Hashable, certain: bool = True) -> bool:
+        """Write one row, together with others if it is `certain` that the statement changes it.
+
+        Returns whether it does. `keys` are all that `lookup` may name to find the row. The first is the owner of the
+        cached rows that change.
+        """
+        owner = str(keys[0]) if statement.table in OWNERS else None
+        if not (certain and self.writable and self.buffer.deferring):
+            return bool(self.write(statement, values, owner).rowcount)
+        self.buffer.add(statement, values, keys)
+        if owner is not None and self.kept is not None:
+            self.kept.rows.drop(statement.table, owner)
+        return True
 
     def write(self, statement: Statement | Executable, parameters: Parameters = None, owner: str | None = None) -> Any:
         """Like `execute`. Raises ReadOnly in a snapshot. `owner` names the cached rows that change."""
         if not self.writable:
             raise ReadOnly
         if isinstance(statement, Statement):
+            self.buffer.flush()
             done = statement.run(self._driver, self._dialect, parameters)
             if self.kept is not None and statement.table in OWNERS and done.rowcount:
                 self.kept.rows.written(statement.table, parameters, owner)
@@ -194,27 +213,36 @@ class Tx:
         kept = self.kept
         part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, kept=kept)
         mark = (0, 0, 0) if kept is None else kept.mark()
-        self._pinned.savepoint()
+        self._change_part(self.buffer.begin_part)
         try:
             result = fn(part)
         except TransactionLost:
             raise
         except BaseException as error:  # any failure of the function, SystemExit too, belongs to its caller
+            self.buffer.check()
+            if isinstance(error, self._pinned.errors) and not self.buffer.has_savepoint:
+                raise self.buffer.give_up() from error  # PostgreSQL accepts no statement after a failed one
             translated = translate_error(error)
             if not self._pinned.in_transaction:
                 raise TransactionLost from translated
-            self._pinned.rollback_to_savepoint()
+            self._change_part(self.buffer.undo_part)
             if kept is not None:
                 kept.undo(mark)
             if translated is error:
                 raise
             raise translated from error
-        self._pinned.release_savepoint()
+        self._change_part(self.buffer.end_part)
         self.tell_followers()
         part.tell_followers()
         self.notes += part.notes
         self._followed = len(self.notes)
         return result
+
+    def _change_part(self, change: Callable[[], None]) -> None:
+        try:
+            change()
+        except self._pinned.errors as error:
+            raise TransactionLost from translate_error(error)
 
     def tell_followers(self) -> None:
         """Pass the notes on that followers have not got yet: the writes behind them are complete."""

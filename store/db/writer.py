@@ -11,7 +11,9 @@
 # 4. Followers are told what has changed, before it is committed.
 # 5. Commit hooks run last in the same transaction. This is how resources are reconciled, and how workers claim what is
 #    due, without a commit of their own.
-# 6. After COMMIT `_publish` hands the notes of all functions to the listeners. Only then do the callers return.
+# 6. Most rows reach the database together, some time after their function (`write_buffer.py`). If it refuses one, or
+#    a hook fails, everything runs again without deferring, and each hook in a savepoint.
+# 7. After COMMIT `_publish` hands the notes of all functions to the listeners. Only then do the callers return.
 
 from __future__ import annotations
 
@@ -22,9 +24,9 @@ from threading import Lock, RLock
 from typing import Any, Protocol, TypeVar, cast
 
 from rmctl.store.db.kept import Kept
-from rmctl.store.db.transaction import PinnedConnection, TransactionLost, Tx, translate_error
+from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
 from rmctl.store.environment import Environment, Signal
-from rmctl.store.errors import Failed, StoreError, WriteInsideWrite
+from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, WriteInsideWrite
 
 T = TypeVar("T")
 MAX_BATCH = 256
@@ -154,7 +156,7 @@ class Writer:
     def write(self, fn: Callable[[Tx], T]) -> T:
         """Run `fn` in a shared transaction and return its result after COMMIT. If `fn` raises, nothing of it is stored.
 
-        `fn` runs SQL only, may run twice, and changes nothing outside of the database.
+        `fn` runs SQL only, may run several times, and changes nothing outside of the database.
         """
         (request,) = self.write_all((fn,))
         if request.error is not None:
@@ -242,16 +244,23 @@ class Writer:
 
     def _commit_together(self, requests: list[Request], *, hooks: bool = True) -> None:
         """One transaction, then the listeners. Raises TransactionLost, with nothing stored, if it was given up."""
+        try:
+            self._run_and_commit(requests, hooks=hooks, deferring=True)
+        except RunAgain:
+            self._run_and_commit(requests, hooks=hooks, deferring=False)
+
+    def _run_and_commit(self, requests: list[Request], *, hooks: bool, deferring: bool) -> None:
         with self.publishing:
             with self._rolled_back_on_error():
                 with self.turn.acquire():
-                    if not self._run_all(requests, savepoints=False) and len(requests) > 1:
-                        self._run_all(requests, savepoints=True)
+                    if not self._run_all(requests, savepoints=False, deferring=deferring) and len(requests) > 1:
+                        self._run_all(requests, savepoints=True, deferring=deferring)
                     done = [request for request in requests if request.error is None]
                     notes = [note for request in done for note in request.notes]
                     ran = self._run_hooks(notes) if done and hooks else []
                 if done:
                     self._before_commit(self._transaction())
+                    self._connection.buffer.flush()
                     self._store(notes)
                 else:
                     self._roll_back()
@@ -273,12 +282,13 @@ class Writer:
         """Commit the transaction that has made these notes, durably."""
         self._connection.commit()
 
-    def _run_all(self, requests: list[Request], *, savepoints: bool) -> bool:
+    def _run_all(self, requests: list[Request], *, savepoints: bool, deferring: bool) -> bool:
         """Run requests, and leave the transaction open. Without savepoints the first failure ends it: then False.
 
         Failures are rare, and a savepoint costs as much as a statement.
         """
         self._begin()
+        self._connection.buffer.deferring = deferring
         parts = []
         for request in requests:
             part = self._transaction()
@@ -287,26 +297,34 @@ class Writer:
             if request.error is not None and not savepoints:
                 self._roll_back()
                 return False
+        self._connection.buffer.flush()  # first: followers would have to read everything again if it fails
         for part, request in zip(parts, requests, strict=True):
             if request.error is None:
                 part.tell_followers()
         return True
 
     def _run_hooks(self, notes: list[object]) -> list[tuple[CommitHook, Request]]:
-        """Run the hooks that apply, each in a savepoint. Returns those that succeeded."""
-        ran = []
+        """Run the hooks that apply. Returns those that succeeded.
+
+        They get savepoints only after a failure: within one, each further savepoint costs SQLite more than the last.
+        """
+        ran, buffer = [], self._connection.buffer
         for hook in self._hooks:
             if not hook.applies(notes):
                 continue
             request, part = Request(hook.run), self._transaction()
             try:
-                self._run_one(request, part, savepoint=True)
+                self._run_one(request, part, savepoint=not buffer.deferring)
+            except RunAgain:
+                raise
             except TransactionLost as lost:
                 raise LostByHook from lost.__cause__
             if request.error is None:
                 part.tell_followers()
                 notes += request.notes
                 ran.append((hook, request))
+            elif buffer.deferring:
+                raise buffer.give_up() from request.error
             elif self._followed:
                 self._reload_followers()
         return ran
@@ -329,6 +347,7 @@ class Writer:
         except TransactionLost:
             raise
         except BaseException as error:  # any failure of the function, SystemExit too, belongs to its caller
+            self._connection.buffer.check()
             if not self._connection.in_transaction:
                 raise TransactionLost from translate_error(error)
             request.error = translate_error(error)
@@ -340,7 +359,9 @@ class Writer:
         """Roll back on any error. Errors of the database become TransactionLost."""
         try:
             yield
-        except TransactionLost:
+        except TransactionLost as lost:
+            if isinstance(lost, RunAgain):  # the memory may have been wrong
+                self._kept.clear()
             self._roll_back()
             raise
         except self._connection.errors as error:

@@ -12,7 +12,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.wire import to_wire
-from rmctl.store import effects, nodes, resources
+from rmctl.store import effects, events, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.kept import Kept
 from rmctl.store.db.transaction import Tx
@@ -29,6 +29,9 @@ READ: Mapping[str, Callable[[Tx, str], tuple[Any, ...]]] = {
     "allocations": lambda tx, uid: ledger.list_allocations(tx, uid=uid),
     "instances": lambda tx, uid: nodes.list_instances(tx, uid=uid),
     "effects": effects.list_of,
+    "events": events.list_titles,
+    "node_scalars": ledger.free_amounts,
+    "node_blocks": ledger.block_rows,
     "node_facts": lambda tx, node: tuple(filter(None, [nodes.facts(tx, node)])),
     "owned": lambda tx, uid: tuple(one.ref for one in resources.children(tx, uid)),
     "labelled": lambda tx, name: tuple(one.ref for one in resources.labelled(tx, *labels.parse_list_name(name))),

@@ -105,7 +105,8 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
     """Record the present generation, which a person wrote."""
     if resource.ref.kind in WITHOUT_HISTORY:
         return
-    tx.write(_insert, {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats})
+    values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
+    tx.defer(_insert, values, certain=resource.generation == 1)
     if resource.generation > KEPT:
         tx.write(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT})
 

@@ -18,8 +18,8 @@ _insert = prepared(insert(table))
 def replace(tx: Tx, uid: str, kind: str, labels: Mapping[str, str], before: Mapping[str, str]) -> None:
     if before:
         tx.write(_delete, {"u": uid})
-    if labels:
-        tx.write(_insert, [{"uid": uid, "key": key, "value": value, "kind": kind} for key, value in labels.items()])
+    for key, value in labels.items():
+        tx.defer(_insert, {"uid": uid, "key": key, "value": value, "kind": kind})
 
 
 def list_name(kind: str, key: str, value: str) -> str:

@@ -29,7 +29,7 @@ _delete = prepared(delete(table).where(table.c.uid == bindparam("u"), table.c.ma
 
 
 def find(tx: Tx, uid: str, manager: str) -> Document | None:
-    text = tx.execute(_find, {"u": uid, "m": manager}).scalar_one_or_none()
+    text = tx.lookup(_find, {"u": uid, "m": manager}, (uid, manager)).scalar_one_or_none()
     if text is None:
         return None
     document: Document = json.loads(text)
@@ -37,7 +37,9 @@ def find(tx: Tx, uid: str, manager: str) -> Document | None:
 
 
 def put(tx: Tx, uid: str, manager: str, document: Document) -> None:
-    tx.write(_upsert, {"uid": uid, "manager": manager, "document": canonical(document), "at": tx.now})
+    tx.defer(
+        _upsert, {"uid": uid, "manager": manager, "document": canonical(document), "at": tx.now}, uid, (uid, manager)
+    )
 
 
 def forget(tx: Tx, uid: str, manager: str) -> None:
@@ -46,7 +48,7 @@ def forget(tx: Tx, uid: str, manager: str) -> None:
 
 def managers(tx: Tx, uid: str) -> dict[str, Document]:
     """The fields that each manager holds, by manager."""
-    rows = tx.execute(_all, {"u": uid})
+    rows = tx.lookup(_all, {"u": uid}, uid)
     return {row.manager: json.loads(row.document) for row in rows if not row.manager.startswith(WHOLE)}
 
 

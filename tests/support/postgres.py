@@ -119,8 +119,7 @@ def emptied() -> str:
     """The URL of a database with empty tables: the same one each time, which is quicker than a new one."""
     url = _with_tables()
     deletions = (f"DELETE FROM {table.name}" for table in reversed(schema.metadata.sorted_tables))
-    restarts = (f"SELECT setval('{table}_id_seq', 1, false)" for table in ("events", "placement_log"))
-    query(url, "; ".join((*deletions, *restarts)))
+    query(url, "; ".join(deletions))
     return url
 
 

@@ -13,6 +13,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref, job_key
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import queue_repair
 
 
 class ReconcileRoutes:
@@ -44,7 +45,7 @@ class ReconcileRoutes:
         by = messages.caller(request).name
 
         def rebuild(tx: Tx) -> Document:
-            woken, dropped = queue.rebuild(tx)
+            woken, dropped = queue_repair.rebuild(tx)
             audit.record_server_action(tx, "rebuilt the queue", by=by, woken=woken, dropped=dropped)
             return {"kind": "QueueRebuilt", "apiVersion": "rmctl/v1", "woken": woken, "dropped": dropped}
 

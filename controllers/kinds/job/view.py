@@ -141,8 +141,7 @@ def observe(job: Job, reader: Reader) -> JobView:
         names.add(job.status.data_node)
     pool = reader.find(Ref("pool", job.spec.pool))
     unheard, all_unheard = reader.unheard_nodes(job.spec.pool)
-    alone = job.spec.node_service
-    siblings = () if alone else reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
+    siblings = () if job.spec.node_service else _jobs_of_bundle(job, reader)
     migrations = _migrations(job, reader)
     moves = bool(migrations) or job.status.move is not None
     draining = [name for name in names if _is_draining(name, reader)]
@@ -171,6 +170,12 @@ def observe(job: Job, reader: Reader) -> JobView:
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
     )
+
+
+def _jobs_of_bundle(job: Job, reader: Reader) -> Sequence[object]:
+    if job.owner is None:
+        return reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
+    return reader.owned(job.owner, "job")
 
 
 def _migrations(job: Job, reader: Reader) -> tuple[Migration, ...]:

@@ -77,6 +77,7 @@ class PostgresConnection(SharedConnection):
 
     def rollback(self) -> None:
         """A snapshot is committed instead, since the driver drops its prepared statements at a rollback."""
+        self.buffer.reset()
         with suppress(*self.errors):  # a lost connection has no transaction
             if self.in_transaction:
                 self.driver.execute("ROLLBACK" if self._writing else "COMMIT")

@@ -12,15 +12,10 @@ from sqlalchemy import Text
 from sqlalchemy.dialects.postgresql.base import PGDDLCompiler, PGTypeCompiler
 from sqlalchemy.dialects.postgresql.psycopg import PGCompiler_psycopg, PGDialect_psycopg
 
-from rmctl.store.db.tables import changes
-
 FUNCTIONS = """
-CREATE FUNCTION next_revision() RETURNS bigint LANGUAGE plpgsql
-AS 'BEGIN RETURN (SELECT coalesce(max(revision), 0) + 1 FROM changes); END';
 CREATE FUNCTION json_valid(document text) RETURNS boolean LANGUAGE plpgsql IMMUTABLE
 AS 'BEGIN RETURN document::json IS NOT NULL; EXCEPTION WHEN data_exception THEN RETURN false; END';
 """
-"""Revisions do not come from a sequence, which skips the numbers of undone writes: watches take a gap for loss."""
 
 
 class Statements(PGCompiler_psycopg):
@@ -48,11 +43,9 @@ class Statements(PGCompiler_psycopg):
 
 class Tables(PGDDLCompiler):
     def get_column_specification(self, column: Any, **options: Any) -> str:
-        """Texts are ordered by their bytes, whatever the locale of the database."""
-        if column is changes.c.revision:
-            return "revision BIGINT NOT NULL DEFAULT next_revision()"
+        """Texts are ordered by their bytes, whatever the locale of the database. The store numbers rows itself."""
         found: str = super().get_column_specification(column, **options)
-        return f'{found} COLLATE "C"' if isinstance(column.type, Text) else found.replace(" SERIAL", " BIGSERIAL")
+        return f'{found} COLLATE "C"' if isinstance(column.type, Text) else found.replace(" SERIAL", " BIGINT")
 
 
 class Types(PGTypeCompiler):

@@ -40,21 +40,17 @@ SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('sync
 registry.register("postgresql.rmctl", "rmctl.store.cluster.postgres.dialect", "Dialect")
 
 
-class Cursor(psycopg.Cursor[Any]):
-    @property
-    def lastrowid(self) -> int:
-        """The key of an inserted row: SQLAlchemy has added RETURNING."""
-        return int(self.fetchall()[0][0])
-
-
 class Driver(psycopg.Connection[Any]):
     @property
     def in_transaction(self) -> bool:
         return self.pgconn.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> psycopg.Cursor[Any]:
+        listed = list(rows)
+        if len(listed) == 1:  # a pipeline would cost more than it saves
+            return self.execute(sql, listed[0])
         cursor = self.cursor()
-        cursor.executemany(sql, rows)
+        cursor.executemany(sql, listed)
         return cursor
 
 
@@ -95,7 +91,7 @@ def describe(url: str) -> str:
 
 def connect(url: str) -> Driver:
     """A connection that begins no transaction by itself."""
-    driver = Driver.connect(autocommit=True, cursor_factory=Cursor, prepare_threshold=2, **parameters_of(url))
+    driver = Driver.connect(autocommit=True, prepare_threshold=2, **parameters_of(url))
     driver.prepared_max = 500
     driver.adapters.register_dumper(str, TextDumper)
     driver.adapters.register_loader("numeric", SumLoader)

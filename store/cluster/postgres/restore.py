@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from sqlalchemy import Connection, func, select
+from sqlalchemy import Connection, select
 
 from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store.cluster.postgres import schema
@@ -15,7 +15,7 @@ from rmctl.store.cluster.postgres.store import refusing
 from rmctl.store.db import engine as sqlite
 from rmctl.store.db.lock import lock_folder
 from rmctl.store.db.schema import Schema, find_store_id
-from rmctl.store.db.tables import events, placement_log, workflow_runs
+from rmctl.store.db.tables import workflow_runs
 from rmctl.store.db.transfer import replace_rows
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups
@@ -46,9 +46,6 @@ def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace:
                 aside = folder / f"replaced-{int(now)}.db"
                 backups.copy_rows(target, aside)
             replace_rows(source, target)
-            for table in (events, placement_log):
-                sequence = func.pg_get_serial_sequence(table.name, "id")
-                target.execute(select(func.setval(sequence, func.max(table.c.id))))
             target.exec_driver_sql("ANALYZE")
         lock.name_store(find_store_id(source) or "")
         moved = files.move_aside(folder, now) if (folder / sqlite.DATABASE).exists() else None

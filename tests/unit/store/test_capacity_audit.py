@@ -16,7 +16,7 @@ from rmctl.store import nodes, pauses, queue, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.tables import device_bookings as db_device_bookings
 from rmctl.store.db.tables import node_scalars, pool_rollup, port_claims
-from rmctl.store.maintenance import capacity_audit
+from rmctl.store.maintenance import capacity_audit, queue_repair
 from rmctl.store.store import Store
 from tests.support.builders import a_job_spec, a_pool
 
@@ -125,7 +125,7 @@ def test_a_second_hold_keeps_the_time_of_the_first(store: Store) -> None:
 def test_a_rebuilt_queue_has_exactly_the_keys_of_all_resources(full: Store) -> None:
     full.write(lambda tx: queue.enqueue(tx, Ref("bundle", "gone", "default")))
     full.write(lambda tx: queue.remove(tx, Ref("pool", "p")))
-    assert full.write(queue.rebuild) == (2, 1)
+    assert full.write(queue_repair.rebuild) == (2, 1)
     with full.read() as tx:
         rows = queue.list_all(tx)
     assert {(row.kind, row.name) for row in rows} == {("pool", "p"), ("node", "n")}

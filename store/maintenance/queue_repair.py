@@ -1,0 +1,29 @@
+"""Rebuilds the work queue from the resources."""
+
+from __future__ import annotations
+
+from sqlalchemy import delete, select, update
+
+from rmctl.resources.names import Ref
+from rmctl.store.db.tables import queue as table
+from rmctl.store.db.tables import resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.queue import enqueue, write_wakes
+
+
+def rebuild(tx: Tx) -> tuple[int, int]:
+    """Make every resource due now, and drop keys without a resource. Claims are not affected.
+
+    Returns how many keys were woken and how many were dropped.
+    """
+    resource = select(resources.c.uid).where(
+        resources.c.kind == table.c.kind, resources.c.project == table.c.project, resources.c.name == table.c.name
+    )
+    write_wakes(tx)
+    dropped = int(tx.write(delete(table).where(~resource.exists())).rowcount)
+    tx.write(update(table).where(table.c.token_hash.is_(None)).values(errors=0, conflicts=0, available_at=tx.now))
+    woken = 0
+    for row in tx.execute(select(resources.c.kind, resources.c.project, resources.c.name)).all():
+        enqueue(tx, Ref(row.kind, row.name, row.project))
+        woken += 1
+    return woken, dropped
