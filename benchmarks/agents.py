@@ -23,6 +23,7 @@ from grpc import aio
 
 from benchmarks.figures import Figure
 from rmctl.agent.server.connection import OPTIONS
+from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.agents import service
 from rmctl.api.proto import agent_pb2 as wire
 from tests.support.fake_agents import HEARTBEAT_SECONDS, Fakes, prepare_folder
@@ -189,7 +190,7 @@ async def _talking(address: str, streams: int, pause: float) -> AsyncIterator[Ca
                 await stream.read()
                 count += 1
                 if pause:
-                    await asyncio.sleep(pause)
+                    await asyncio.sleep(until_heartbeat(pause, time.time()))
 
     tasks = [asyncio.create_task(talk(pause * number / streams)) for number in range(streams)]
     try:

@@ -23,9 +23,13 @@ Criterion = Callable[[Request, NodeView, PlanContext], int]
 def ranking_key(ranking: Ranking, request: Request, node: NodeView, context: PlanContext) -> tuple[int, ...]:
     """One weighted sum for each level. The greater tuple is the better node; equal nodes are sorted by name."""
     node = node.over(request)
-    return tuple(
-        sum(weight * _measure(name, request, node, context) for name, weight in level) for level in ranking.levels
-    )
+    key = []
+    for level in ranking.levels:
+        total = 0
+        for name, weight in level:
+            total += weight * _measure(name, request, node, context)
+        key.append(total)
+    return tuple(key)
 
 
 def _measure(name: str, request: Request, node: NodeView, context: PlanContext) -> int:

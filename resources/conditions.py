@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Literal
 
 from rmctl.resources.model import Frozen, Instant
@@ -21,6 +22,7 @@ class Condition(Frozen):
     last_transition_time: Instant = 0.0
 
 
+@lru_cache(1024)
 def condition(type_: str, truth: bool | None, reason: str, message: str = "") -> Condition:
     """`None` is Unknown."""
     status: Truth = "Unknown" if truth is None else "True" if truth else "False"
@@ -29,7 +31,10 @@ def condition(type_: str, truth: bool | None, reason: str, message: str = "") ->
 
 def find(conditions: Iterable[Condition], type_: str) -> Condition | None:
     """The one of that type, if present."""
-    return next((c for c in conditions if c.type == type_), None)
+    for one in conditions:
+        if one.type == type_:
+            return one
+    return None
 
 
 def merge(old: Sequence[Condition], new: Sequence[Condition], *, generation: int, now: float) -> tuple[Condition, ...]:

@@ -13,9 +13,13 @@ OUTSIDE = "must lie between 1970-01-01T00:00:00Z and 9999-12-31T00:00:00Z"
 @lru_cache(1024)
 def rfc3339(seconds: float) -> str:
     """Milliseconds are kept; whole seconds are printed without a fraction."""
-    at = datetime.fromtimestamp(whole_milliseconds(seconds), UTC)
-    text = at.isoformat(timespec="milliseconds" if at.microsecond else "seconds")
-    return text.removesuffix("+00:00") + "Z"
+    whole, milliseconds = divmod(round(seconds * 1000), 1000)
+    return f"{_second(whole)}.{milliseconds:03}Z" if milliseconds else f"{_second(whole)}Z"
+
+
+@lru_cache(256)
+def _second(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
 
 
 def whole_milliseconds(seconds: float) -> float:
@@ -25,6 +29,8 @@ def whole_milliseconds(seconds: float) -> float:
 
 def instant(value: object) -> float:
     """Unix seconds of a number or an RFC 3339 text with an offset, from 1970 to 9999. Raises ValueError."""
+    if isinstance(value, str):
+        return _parsed(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return timestamp(value)
     if not 0 <= value <= LAST:

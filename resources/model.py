@@ -41,12 +41,11 @@ class Frozen(BaseModel):
         """As pydantic's, in a fifth of the time for models that have neither private nor extra fields."""
         if deep or self.__pydantic_extra__ is not None or self.__pydantic_private__ is not None:
             return super().model_copy(update=update, deep=deep)
-        copy = self.__class__.__new__(self.__class__)
-        given = update or {}
-        object.__setattr__(copy, "__dict__", {**self.__dict__, **given})
-        object.__setattr__(copy, "__pydantic_fields_set__", self.__pydantic_fields_set__ | given.keys())
-        object.__setattr__(copy, "__pydantic_extra__", None)
-        object.__setattr__(copy, "__pydantic_private__", None)
+        copy, given, assign = object.__new__(type(self)), update or {}, object.__setattr__
+        assign(copy, "__dict__", {**self.__dict__, **given})
+        assign(copy, "__pydantic_fields_set__", self.__pydantic_fields_set__.union(given))
+        assign(copy, "__pydantic_extra__", None)
+        assign(copy, "__pydantic_private__", None)
         return copy
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.resource import KEY_ANNOTATION, Resource, Status
 
@@ -16,20 +16,13 @@ def to_wire(resource: Resource[Any, Any]) -> Document:
     return {
         "apiVersion": API_VERSION,
         "kind": resource.ref.kind,
-        "metadata": _metadata(resource),
+        "metadata": metadata_of(resource),
         "spec": resource.document,
         "status": status_document(resource.status),
     }
 
 
-def wire_text(resource: Resource[Any, Any], spec: str, status: str) -> str:
-    """The canonical JSON of `to_wire`, put together from that of its spec and its status."""
-    metadata = canonical(_metadata(resource))
-    kind = resource.ref.kind
-    return f'{{"apiVersion":"{API_VERSION}","kind":"{kind}","metadata":{metadata},"spec":{spec},"status":{status}}}'
-
-
-def _metadata(resource: Resource[Any, Any]) -> Document:
+def metadata_of(resource: Resource[Any, Any]) -> Document:
     metadata: Document = {
         "name": resource.name,
         "uid": resource.uid,

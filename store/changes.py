@@ -37,7 +37,7 @@ class Change:
 
 
 def append(tx: Tx, type_: ChangeType, ref: Ref, uid: str, document: Document | str) -> int:
-    """Append a revision and return its number. A `document` of type str must be canonical JSON.
+    """Append a revision and return its number. A `document` of type str must be JSON without blanks.
 
     Readers of the log get the number as `resourceVersion` in the metadata of the document.
     """

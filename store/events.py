@@ -10,11 +10,12 @@ from typing import Any
 
 from sqlalchemy import Row, and_, bindparam, case, delete, func, insert, or_, select, update
 
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.event import AUDIT, Event, Severity
 from rmctl.store import changes
+from rmctl.store.db.json_text import json_text
 from rmctl.store.db.numbering import Numbering
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import events as table
@@ -141,7 +142,7 @@ def _count_up(tx: Tx, found: Row[Any], ref: Ref, event: Event) -> None:
 def _bounded(event: Event) -> str:
     if not event.payload:
         return "{}"
-    payload = canonical(dict(event.payload))
+    payload = json_text(dict(event.payload))
     size = len(payload.encode())
     if size > MAX_PAYLOAD:
         raise TooLarge("event payload", size, MAX_PAYLOAD)
@@ -151,7 +152,7 @@ def _bounded(event: Event) -> str:
 def _append(
     tx: Tx, type_: changes.ChangeType, ref: Ref, uid: str, event: Event, payload: str, *, count: int, first: float
 ) -> int:
-    """Append the event to the log of revisions: canonical JSON, put together from that of its payload."""
+    """Append the event to the log of revisions: JSON, put together from that of its payload."""
     at = rfc3339(tx.now)
     begun = at if first == tx.now else rfc3339(first)
     about, kind, name, message, sort = map(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict
 from functools import lru_cache
 from typing import Any
 
@@ -110,28 +109,23 @@ def all_facts(tx: Tx) -> tuple[NodeFacts, ...]:
 
 
 def put_facts(tx: Tx, facts: NodeFacts) -> None:
-    inventory = asdict(facts.inventory)
-    tx.write(
+    inventory = {
+        **vars(facts.inventory),
+        **{name: [vars(one) for one in getattr(facts.inventory, name)] for name in ("devices", "drivers", "nics")},
+        LOST_SECONDS: facts.lost_seconds,
+        SILENT_SECONDS: facts.silent_seconds,
+    }
+    tx.defer(
         _upsert_facts,
         {
             "node": facts.node,
             "boot_id": facts.boot_id,
-            "inventory": canonical(
-                {
-                    **inventory,
-                    LOST_SECONDS: facts.lost_seconds,
-                    SILENT_SECONDS: facts.silent_seconds,
-                    "capabilities": list(facts.inventory.capabilities),
-                    "images": list(facts.inventory.images),
-                    "devices": list(inventory["devices"]),
-                    "drivers": [asdict(driver) | {"kinds": list(driver.kinds)} for driver in facts.inventory.drivers],
-                    "nics": [asdict(nic) | {"addresses": list(nic.addresses)} for nic in facts.inventory.nics],
-                }
-            ),
+            "inventory": canonical(inventory),
             "last_heartbeat": facts.last_heartbeat,
             "report_seq": facts.report_seq,
             "connected": int(facts.connected),
         },
+        facts.node,
     )
     tx.notify(NodeReported(facts))
 
@@ -268,5 +262,5 @@ def _read_instances(rows: Iterable[Row[Any]]) -> tuple[Instance, ...]:
 
 
 def _read_instance(row: Row[Any]) -> Instance:
-    values = dict(row._mapping)
-    return Instance(**{**values, "ports": tuple(json.loads(row.ports)), "ready": bool(row.ready)})
+    ports = () if row.ports == "[]" else tuple(json.loads(row.ports))
+    return Instance(**{**row._mapping, "ports": ports, "ready": bool(row.ready)})

@@ -1,6 +1,7 @@
 """Notes: sent to the listeners after a write is committed, on every server of the store.
 
-They travel between servers as JSON, so their fields are plain data.
+They travel between servers as JSON, so their fields are plain data. Nobody changes a note, but they are not frozen:
+that would make each three times as slow to build, and a job has dozens.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.resource import Resource
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class ResourceWritten:
     """A resource was created, or changed from `before`."""
 
@@ -23,7 +24,7 @@ class ResourceWritten:
     before: Resource[Any, Any] | None = None
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class ResourceDeleted:
     """A resource was removed; the removal has a revision of its own."""
 
@@ -31,35 +32,35 @@ class ResourceDeleted:
     revision: int = 0
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class RevisionAdded:
     """A revision was appended to the log of changes."""
 
     revision: int
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Reserved:
     allocation: Allocation
     number: int = 0
     """Id of the entry in the placement log."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Released:
     allocation: Allocation
     number: int = 0
     """Id of the entry in the placement log."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class NodeReported:
     """Facts of a node that placement reads have changed: inventory, boot or connection."""
 
     facts: NodeFacts
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class BlocksChanged:
     """The NoSchedule reasons of a node, in their fixed order."""
 
@@ -67,7 +68,7 @@ class BlocksChanged:
     reasons: tuple[str, ...]
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class KeyDue:
     """A key is due at `at` (unix seconds)."""
 
@@ -75,7 +76,7 @@ class KeyDue:
     at: float
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class EffectDue:
     """An effect of a provider is due at `at` (unix seconds)."""
 
@@ -83,7 +84,7 @@ class EffectDue:
     at: float
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class EventRecorded:
     """An event was added, or its count was raised."""
 
@@ -91,7 +92,7 @@ class EventRecorded:
     type: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class RoomSet:
     """The amounts of a node: resource to (total, claimable)."""
 
@@ -99,7 +100,7 @@ class RoomSet:
     room: dict[str, tuple[int, int]]
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class DevicesSet:
     """The devices of a node, in the order in which the node lists them."""
 
@@ -109,7 +110,7 @@ class DevicesSet:
     """Id of the entry in the placement log."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class EffectFinished:
     """An attempt of an effect was answered; `code` is empty if the answer has none."""
 
@@ -118,21 +119,21 @@ class EffectFinished:
     code: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class RunDue:
     """A workflow run has to be started or continued."""
 
     run_id: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class RunCancelled:
     """A workflow run was cancelled: its process has to stop."""
 
     run_id: str
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class StreamOwned:
     """The stream of a node belongs to this server of a shared store, or to none."""
 
@@ -140,7 +141,7 @@ class StreamOwned:
     server: str | None
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class EffectsResumed:
     """This server has removed the hold on effects."""
 

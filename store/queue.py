@@ -29,9 +29,9 @@ FAILING_SECONDS = 1.0
 RERUNS = 5
 """This many conflicts in a row are rerun at once; the next one counts as an error."""
 HERE, DEFINED, BULK = 0, 1, 2
-"""The lanes of built-in kinds, of kinds that files define, and of the new bundles of a large apply."""
-BULK_FROM = 32
-"""New bundles wait in the lane BULK once their transaction has woken so many keys."""
+"""The lanes of built-in kinds, of kinds that files define, and of the bundles of a large apply."""
+BULK_AFTER = 32
+"""An apply is large once its transaction has written more resources than this."""
 HEAD_STARTS = {"interruption": 120.0, "drain": 60.0}
 """Keys of these kinds are served as if they had been due for this many seconds more."""
 Due = Row[Any] | Woken
@@ -65,7 +65,7 @@ _enqueue = prepared(
                 ),
             ),
             "wakes": table.c.wakes + 1,
-            "lane": _put.excluded.lane,
+            "lane": func.min(table.c.lane, _put.excluded.lane),
         },
     )
 )
@@ -180,15 +180,19 @@ def write_wakes(tx: Tx) -> None:
             _put_row(tx, ref, at)
 
 
-def enqueue_new(tx: Tx, ref: Ref) -> None:
-    """Wake the key of a new resource, which has no row. Bundles that come in bulk wait in a lane of their own."""
+def expect_new(tx: Tx, ref: Ref) -> None:
+    """A resource of this name is being created: its key has no row."""
     if tx.kept is not None and lane_of(ref) == HERE:
         tx.kept.wakes.mark_unqueued(ref)
-        if ref.kind == "bundle" and len(tx.kept.wakes.due) >= BULK_FROM:
-            _put_row(tx, ref, tx.now, BULK)
-            tx.notify(KeyDue(ref, tx.now))
-            return
-    enqueue(tx, ref)
+
+
+def enqueue_applied(tx: Tx, ref: Ref) -> None:
+    """Wake the key of a new or changed resource. The bundles of a large apply wait in a lane of their own."""
+    if ref.kind == "bundle" and tx.kept is not None and tx.kept.count_changes() > BULK_AFTER:
+        _put_row(tx, ref, tx.now, BULK)
+        tx.notify(KeyDue(ref, tx.now))
+    else:
+        enqueue(tx, ref)
 
 
 def lane_of(ref: Ref) -> int:
@@ -384,10 +388,9 @@ def release(tx: Tx, claim: Claim) -> None:
 
 def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) -> None:
     claim = _with_row(tx, claim)
-    certain = _is_untouched(tx, claim)
     _changes(tx, claim.ref)
     values = {"at": at, "since": at, "e": errors, "c": conflicts, "ran": claim.taken_at, "to": lane_of(claim.ref)}
-    if not tx.defer(_release, {**_claim_values(tx, claim), **values}, claim.ref, certain=certain):
+    if not tx.defer(_release, {**_claim_values(tx, claim), **values}, claim.ref, certain=claim.taken_at is not None):
         raise ClaimLost(claim.ref)
     tx.notify(KeyDue(claim.ref, at))
 

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
+from itertools import zip_longest
 from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
+import orjson
 from sqlalchemy import bindparam, or_, select, update
 
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
-from rmctl.resources.wire import status_document, wire_text
+from rmctl.resources.wire import API_VERSION, metadata_of, status_document
+from rmctl.store.db.json_text import json_text
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, resources
 from rmctl.store.db.transaction import Tx
@@ -43,6 +47,8 @@ _uid = prepared(
         resources.c.kind == bindparam("k"), resources.c.project == bindparam("p"), resources.c.name == bindparam("n")
     )
 )
+_UIDS = tuple(f"u{number}" for number in range(16))
+_by_uids = prepared(select(resources).where(resources.c.uid.in_([bindparam(name) for name in _UIDS])))
 _jobs = select(resources).where(resources.c.kind == "job")
 _all_jobs = prepared(_jobs.order_by(resources.c.project, resources.c.name))
 _job = prepared(_jobs.where(resources.c.uid == bindparam("u")))
@@ -66,22 +72,36 @@ class Texts(NamedTuple):
 
 def with_texts(resource: AnyResource) -> AnyResource:
     """The resource with its texts. Texts of unchanged values are reused."""
+    texts = texts_of(resource, resource.status)
+    return resource if texts is resource.texts else changed(resource, texts=texts)
+
+
+def texts_of(resource: AnyResource, status: Status) -> Texts:
+    """Those of the resource with this status."""
     known: Texts | None = resource.texts
     if known is None:
-        spec, status = canonical(resource.document), canonical(status_document(resource.status))
-    elif known.document is resource.document and known.status is resource.status:
-        return resource
-    else:
-        spec = known.spec if known.document is resource.document else canonical(resource.document)
-        same = known.status is resource.status
-        status = known.status_text if same else canonical(status_document(resource.status))
-    return changed(resource, texts=Texts(resource.document, spec, resource.status, status))
+        return Texts(resource.document, canonical(resource.document), status, status_text(status))
+    if known.document is resource.document and known.status is status:
+        return known
+    spec = known.spec if known.document is resource.document else canonical(resource.document)
+    return Texts(resource.document, spec, status, known.status_text if known.status is status else status_text(status))
+
+
+def status_text(status: Status) -> str:
+    return (canonical if isinstance(status, DefinedStatus) else json_text)(status_document(status))
+
+
+@cache
+def initial_status(model: type[Status]) -> tuple[Status, str]:
+    """The status of new resources, which they share, and its text."""
+    status = model()
+    return status, status_text(status)
 
 
 def changed(value: V, **values: Any) -> V:
     """A copy with other values: `dataclasses.replace` for hot paths."""
     copy: V = object.__new__(type(value))
-    copy.__dict__.update(value.__dict__, **values)
+    object.__setattr__(copy, "__dict__", value.__dict__ | values)
     return copy
 
 
@@ -93,9 +113,9 @@ def row_of(resource: AnyResource) -> dict[str, Any]:
         "resource_version": resource.resource_version,
         "spec": _bounded("spec", texts.spec),
         "status": _bounded("status", texts.status_text),
-        "labels": canonical(dict(resource.labels)) if resource.labels else "{}",
-        "annotations": canonical(dict(resource.annotations)) if resource.annotations else "{}",
-        "finalizers": canonical(list(resource.finalizers)) if resource.finalizers else "[]",
+        "labels": json_text(dict(resource.labels)) if resource.labels else "{}",
+        "annotations": json_text(dict(resource.annotations)) if resource.annotations else "{}",
+        "finalizers": json_text(resource.finalizers) if resource.finalizers else "[]",
         "deletion_timestamp": resource.deletion_timestamp,
     }
     row["checksum"] = checksum(row)
@@ -103,9 +123,12 @@ def row_of(resource: AnyResource) -> dict[str, Any]:
 
 
 def change_of(tx: Tx, resource: AnyResource) -> str:
-    """The JSON of a resource that has its texts, for the log of revisions."""
+    """The JSON of `to_wire` for a resource that has its texts, for the log of revisions."""
     texts: Texts = resource.texts
-    return wire_text(resource, shortened(tx, texts.spec), texts.status_text)
+    return (
+        f'{{"apiVersion":"{API_VERSION}","kind":"{resource.ref.kind}","metadata":{json_text(metadata_of(resource))},'
+        f'"spec":{shortened(tx, texts.spec)},"status":{texts.status_text}}}'
+    )
 
 
 def _bounded(field: str, text: str) -> str:
@@ -203,13 +226,22 @@ def list_pending_jobs(tx: Tx) -> tuple[AnyResource, ...]:
 
 
 def _is_pending(row: Any) -> bool:
-    return json.loads(row.status).get("phase") in (None, "pending")
+    return orjson.loads(row.status).get("phase") in (None, "pending")
 
 
 def find_job_status(tx: Tx, uid: str) -> JobStatus | None:
     """Without the spec, which takes most of the time to parse. Raises Corrupt."""
     row = tx.execute(_job, {"u": uid}).first()
     return None if row is None else JobStatus.model_validate_json(verified(row).status)
+
+
+def find_living(tx: Tx, uids: Sequence[str]) -> set[str]:
+    """Those of the resources that exist and are not being deleted. Raises Corrupt."""
+    found: set[str] = set()
+    for first in range(0, len(uids), len(_UIDS)):
+        values = dict(zip_longest(_UIDS, uids[first : first + len(_UIDS)], fillvalue=""))
+        found.update(row.uid for row in tx.execute(_by_uids, values) if verified(row).deletion_timestamp is None)
+    return found
 
 
 def find_uid(tx: Tx, ref: Ref) -> str | None:

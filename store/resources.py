@@ -14,7 +14,7 @@ from rmctl.resources.labels import USES_OTHERS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
-from rmctl.resources.resource import Kept, Status
+from rmctl.resources.resource import Kept, Spec, Status
 from rmctl.store import changes, events, queue, resource_rows, write_hooks
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
@@ -28,9 +28,12 @@ from rmctl.store.resource_rows import (
     Texts,
     change_of,
     changed,
+    initial_status,
     parse_status,
     resource_of,
     row_of,
+    status_text,
+    texts_of,
     with_texts,
 )
 from rmctl.store.specs import generations, labels
@@ -179,30 +182,33 @@ def create(
     status: Status | None = None,
     uid: str | None = None,
     generation: int = 1,
+    spec: Spec | None = None,
 ) -> AnyResource:
     """Create a resource, and wake its key. Raises AlreadyExists.
 
     `uid` is for a resource that is known elsewhere by the one that it had, `generation` for one that is restored.
+    `spec` is the document, if the caller has parsed it already.
     """
     if find(tx, ref) is not None:
         raise AlreadyExists(ref)
     kind = registry.stored_kind(ref.kind)
+    status, text = initial_status(kind.status) if status is None else (status, status_text(status))
     new = kind.resource(
         ref=ref,
         uid=uid or tx.new_uuid(),
         generation=generation,
         resource_version=0,
-        spec=kind.spec.model_validate(document),
-        status=status or kind.status(),
+        spec=spec or kind.spec.model_validate(document),
+        status=status,
         document=document,
         labels=dict(labels or {}),
         annotations=dict(annotations or {}),
         finalizers=tuple(dict.fromkeys(finalizers)),
         owner=owner,
         created_at=tx.now,
+        texts=Texts(document, canonical(document), status, text),
     )
-    new = with_texts(new)
-    new = changed(new, resource_version=changes.append(tx, "ADDED", ref, new.uid, change_of(tx, new)))
+    new = _with_revision(tx, "ADDED", new)
     tx.defer(
         _insert,
         {
@@ -216,7 +222,7 @@ def create(
         },
         *_keys(new),
     )
-    new = _keep(tx, new)
+    _keep(tx, new)
     if uid is None:
         _know_new(tx, new.uid)
     if owner is not None:
@@ -225,7 +231,8 @@ def create(
     events.add_new(tx, ref, new.uid, Event("ResourceCreated", "created"))
     write_hooks.after_write(tx, new)
     tx.notify(ResourceWritten(new))
-    queue.enqueue_new(tx, ref)
+    queue.expect_new(tx, ref)
+    queue.enqueue_applied(tx, ref)
     return new
 
 
@@ -276,7 +283,7 @@ def replace(
     stored = _write(tx, resource, new)
     if differs:
         events.add(tx, resource.ref, resource.uid, Event("SpecChanged", f"generation {stored.generation}"))
-    queue.enqueue(tx, resource.ref)
+    queue.enqueue_applied(tx, resource.ref)
     return stored
 
 
@@ -298,11 +305,11 @@ def replace_status(
         }
     )
     kept = resource.finalizers if finalizers is None else _allowed_finalizers(resource, finalizers)
-    new = with_texts(changed(resource, status=stamped, finalizers=kept))
-    if kept == resource.finalizers and new.texts.status_text == with_texts(resource).texts.status_text:
+    texts = texts_of(resource, stamped)
+    if kept == resource.finalizers and texts.status_text == with_texts(resource).texts.status_text:
         check(tx, resource)
         return resource
-    stored = _write(tx, resource, new)
+    stored = _write(tx, resource, changed(resource, status=stamped, finalizers=kept, texts=texts))
     generations.note_status(tx, resource, stored)
     if write_hooks.has_moved(resource, stored) and labelled(tx, "job", USES_OTHERS, "true"):
         write_hooks.wake_users(tx, stored)
@@ -340,12 +347,11 @@ def check(tx: Tx, resource: AnyResource) -> None:
 
 
 def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
-    new = with_texts(new)
-    stored = changed(new, resource_version=changes.append(tx, "MODIFIED", new.ref, new.uid, change_of(tx, new)))
+    stored = _with_revision(tx, "MODIFIED", with_texts(new))
     values = {**row_of(stored), "b_uid": old.uid, "b_version": old.resource_version}
     if not tx.defer(_update, values, *_keys(old), certain=tx.kept is not None and tx.kept.find(old.ref) is old):
         check(tx, old)
-    stored = _keep(tx, stored)
+    _keep(tx, stored)
     _replace_labels(tx, stored, old.labels)
     if stored.generation != old.generation:
         generations.close(tx, old)
@@ -354,19 +360,21 @@ def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
     return stored
 
 
-def _keep(tx: Tx, resource: AnyResource) -> AnyResource:
-    """Keep a resource that was written, as the next reader would get it: its status is that of the stored text."""
-    if tx.kept is None:
-        return resource
-    texts: Texts = resource.texts
-    status = parse_status(type(resource.status), texts.status_text)
-    stored = changed(resource, status=status, texts=texts._replace(status=status))
-    tx.kept.write(stored)
-    return stored
+def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource) -> AnyResource:
+    """Append a revision, and return the resource as the next reader gets it: its status is that of the stored text."""
+    document, spec, status, text = new.texts
+    revision = changes.append(tx, type_, new.ref, new.uid, change_of(tx, new))
+    status = parse_status(type(status), text)
+    return changed(new, resource_version=revision, status=status, texts=Texts(document, spec, status, text))
+
+
+def _keep(tx: Tx, resource: AnyResource) -> None:
+    if tx.kept is not None:
+        tx.kept.write(resource)
 
 
 def _replace_labels(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
-    if dict(resource.labels) != dict(before):
+    if resource.labels is not before and dict(resource.labels) != dict(before):
         labels.replace(tx, resource.uid, resource.ref.kind, resource.labels, before)
         for key, value in {*resource.labels.items(), *before.items()}:
             name = labels.list_name(resource.ref.kind, key, value)

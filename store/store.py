@@ -216,6 +216,6 @@ class Store:
             log.warning("cannot merge the log into the database", error=str(error))
 
 
-def notes_of(notes: Sequence[object], type_: type[T]) -> Iterator[T]:
+def notes_of(notes: Sequence[object], type_: type[T]) -> list[T]:
     """The notes of one type, in order."""
-    return (note for note in notes if isinstance(note, type_))
+    return [note for note in notes if type(note) is type_]

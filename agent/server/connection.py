@@ -23,6 +23,8 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 
 FIRST_PAUSE_SECONDS = 0.5
+QUICK_ATTEMPTS = 8
+"""So many attempts follow the first one closely: together they last as long as the restart of a large server."""
 ROUND_SECONDS = 9.0
 """The time between two attempts to reach a server that is down. Agents spread their attempts over it."""
 SETTLING_SECONDS = 5.0
@@ -202,10 +204,9 @@ def pauses(draw: Callable[[float, float], float], within: float = ROUND_SECONDS)
     The first pauses are short, since the server may only have restarted. The next one is random within `within`, so
     that a thousand agents do not reconnect in the same moment.
     """
-    pause = FIRST_PAUSE_SECONDS
-    while pause < within / 2:
-        yield draw(0, pause)
-        pause *= 2
+    yield draw(0, FIRST_PAUSE_SECONDS)
+    for _ in range(QUICK_ATTEMPTS):
+        yield draw(FIRST_PAUSE_SECONDS, min(2 * FIRST_PAUSE_SECONDS, within))
     yield draw(0, within)
     while True:
         yield draw(0.95 * within, within)

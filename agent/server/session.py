@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from asyncio import CancelledError, InvalidStateError, current_task
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
 WELCOME_SECONDS = 10.0
 MISSED_HEARTBEATS = 3
+TICKS = 10
+"""Heartbeats of a fleet are sent at so many instants of each interval."""
 log = structlog.get_logger()
 
 
@@ -106,7 +109,7 @@ class Session:
         seq, due = 0, boottime()
         while True:
             if boottime() >= due:
-                seq, due = seq + 1, boottime() + self._welcome.heartbeat_seconds
+                seq, due = seq + 1, boottime() + until_heartbeat(self._welcome.heartbeat_seconds, time.time())
                 self._heartbeats.send(seq, boottime())
                 removable = self._parts.images.removable
                 heartbeat = wire.Heartbeat(seq=seq, images=self._changed_images(), removable_images=removable)
@@ -205,6 +208,15 @@ class Session:
         for facts in map(instance_of, bodies):
             if not facts.alive:
                 self._parts.supervisor.acknowledge_end(facts.id)
+
+
+def until_heartbeat(interval: float, now: float) -> float:
+    """Seconds to the next heartbeat: the interval, shortened to end on a tick of the wall clock.
+
+    Nodes whose clocks agree send in groups then. Waking up costs a server more than a heartbeat does.
+    """
+    tick = interval / TICKS
+    return interval - now % tick if tick else 0.0
 
 
 def _cancelled() -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from rmctl.api.agents.instances import Standing, put_instance, put_newer, standing, wake_job
@@ -17,12 +17,15 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.capacity.ledger import JobClaim
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
 REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
 """Labels under these prefixes are replaced by each Hello."""
+UNCHANGED_SECONDS = 5.0
+"""The pass of a node that is back as it was waits this long: after a restart, all agents are welcomed first."""
 ADDRESS_KEPT = (
     "the agent reports the address {}, but the node joined with {} and keeps it; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
@@ -61,9 +64,12 @@ def accept_hello(
     limits = pool.spec.disconnect if isinstance(pool, Pool) else Disconnect()
     _store_facts(tx, hello, None if identity.joined else before, limits)
     restarted = before is not None and before.boot_id != hello.boot_id
-    superseded = _store_instances(tx, hello, "node restarted" if restarted else "lost with its agent's memory")
-    queue.enqueue(tx, node.ref)
-    kept_jobs, stale_folders = _sort_folders(tx, hello.kept)
+    claims = ledger.list_job_claims(tx, hello.node)
+    missing_reason = "node restarted" if restarted else "lost with its agent's memory"
+    superseded = _store_instances(tx, hello, claims, missing_reason)
+    as_before = before is not None and not restarted and before.inventory == hello.inventory
+    queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_SECONDS if as_before and node.status.phase == "running" else 0.0))
+    kept_jobs, stale_folders = _sort_folders(tx, hello.kept, claims)
     held = pauses.find_hold(tx) is not None
     return Welcomed(
         fence_seconds=limits.fence_seconds,
@@ -125,7 +131,7 @@ def warn(tx: Tx, node: str, type_: str, message: str) -> None:
         events.add(tx, found.ref, found.uid, Event(type_, message, "Warning"))
 
 
-def _store_instances(tx: Tx, hello: Hello, missing_reason: str) -> tuple[str, ...]:
+def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing_reason: str) -> tuple[str, ...]:
     """Make the stored instances of the node match its Hello; returns the ids of those that it must stop.
 
     A stored instance that the Hello does not name has exited, for `missing_reason`. An orphan of this node still
@@ -133,30 +139,23 @@ def _store_instances(tx: Tx, hello: Hello, missing_reason: str) -> tuple[str, ..
     """
     stored = {(i.uid, i.id): i for i in nodes.list_instances(tx, node=hello.node)}
     reported = {(i.uid, i.id) for i in hello.instances}
-    orphans = _find_own_orphans(tx, hello, stored.values())
+    orphans = hello.orphans & {*(one.id for one in stored.values()), *(claim.instance for claim in claims)}
     for key, instance in stored.items():
         if instance.alive and key not in reported and instance.id not in orphans:
             put_instance(tx, replace(instance, state="exited", reason=missing_reason, at=max(instance.at, tx.now)))
     superseded = []
-    claimed = {(claim.uid, claim.instance) for claim in ledger.list_allocations(tx, node=hello.node)}
+    claimed = {(claim.uid, claim.instance) for claim in claims}
+    current = {(claim.uid, claim.current) for claim in claims}
     for instance in hello.instances:
         key = instance.uid, instance.id
         known = stored.get(key)
         found = standing(tx, hello.node, *key) if known is None else Standing(known, ours=True, claimed=key in claimed)
         if found.ours:
             put_newer(tx, instance, known)
-        if instance.alive and not (found.ours and found.claimed and _is_wanted(tx, instance)):
+        if instance.alive and not (found.ours and found.claimed and (key in current or _is_wanted(tx, instance))):
             superseded.append(instance.id)
             wake_job(tx, instance.uid)
     return (*superseded, *sorted(orphans))
-
-
-def _find_own_orphans(tx: Tx, hello: Hello, stored: Iterable[Instance]) -> frozenset[str]:
-    """The orphans that this node has reported, or that have capacity claimed there."""
-    if not hello.orphans:
-        return frozenset()
-    claimed = (claim.instance for claim in ledger.list_allocations(tx, node=hello.node))
-    return hello.orphans & {*(instance.id for instance in stored), *claimed}
 
 
 def _is_wanted(tx: Tx, instance: Instance) -> bool:
@@ -169,11 +168,16 @@ def _is_wanted(tx: Tx, instance: Instance) -> bool:
     return status.instance_id in (None, instance.id) or instance.id in moving
 
 
-def _sort_folders(tx: Tx, folders: Iterable[JobFolder]) -> tuple[tuple[str, ...], tuple[JobFolder, ...]]:
+def _sort_folders(
+    tx: Tx, folders: Iterable[JobFolder], claims: Iterable[JobClaim]
+) -> tuple[tuple[str, ...], tuple[JobFolder, ...]]:
     """(uids of the existing jobs behind the folders, folders whose job was deleted)."""
     kept_jobs, stale = [], []
+    here = {(claim.project, claim.job): claim.uid for claim in claims}
     for folder in folders:
-        uid = resource_rows.find_uid(tx, Ref("job", folder.job, folder.project))
+        uid = here.get((folder.project, folder.job)) or resource_rows.find_uid(
+            tx, Ref("job", folder.job, folder.project)
+        )
         if uid is None or folder.uid not in ("", uid):
             stale.append(folder)
         else:

@@ -10,6 +10,8 @@ from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
+ANSWER_SECONDS = 0.5
+"""A report waits so long for the answer to its start, which follows it and wakes the job: one pass sees both."""
 RANK = {state: rank for rank, state in enumerate(("prepared", "starting", "running", "ready", "stopping", "exited"))}
 
 
@@ -50,7 +52,7 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None) -> None:
 def put_instance(tx: Tx, instance: Instance) -> None:
     """Store the instance and wake its job. Its node is concerned only by an end: that may be a failure of the node."""
     nodes.put_instance(tx, instance)
-    known = wake_job(tx, instance.uid)
+    known = wake_job(tx, instance.uid, ANSWER_SECONDS if instance.alive and _awaits_answer(tx, instance) else 0.0)
     if instance.alive:
         return
     if not known:
@@ -58,9 +60,18 @@ def put_instance(tx: Tx, instance: Instance) -> None:
     queue.enqueue(tx, Ref("node", instance.node))
 
 
-def wake_job(tx: Tx, uid: str) -> bool:
+def _awaits_answer(tx: Tx, instance: Instance) -> bool:
+    """Whether the first attempt to start the instance is under way."""
+    return any(
+        (one.kind, one.state, one.attempts, one.error) == ("StartJob", "pending", 1, None)
+        and one.request.get("instance") == instance.id
+        for one in effects.list_of(tx, instance.uid)
+    )
+
+
+def wake_job(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
     """Returns whether the job exists."""
     job = resources.by_uid(tx, uid)
     if job is not None:
-        queue.enqueue(tx, job.ref)
+        queue.enqueue(tx, job.ref, tx.now + seconds)
     return job is not None

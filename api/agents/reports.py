@@ -30,6 +30,7 @@ from rmctl.store.moving import interruptions
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.store import Store, notes_of
 
+Greeting = Welcomed | NotKnown | NotAllowed
 NAMED_IMAGES = 5
 """An event names at most so many images."""
 QUIET = frozenset({"silent", "lost"})
@@ -44,7 +45,7 @@ DUPLICATE_AGENT = (
 class AgentFacts:
     """Stores what agents report, and wakes the jobs and nodes that depend on it.
 
-    The gRPC service calls it from worker threads, once a message. Every method blocks until its write is durable, so an
+    The gRPC service calls it from worker threads. Every method blocks until its write is durable, so an
     acknowledged report survives a crash. `forget` is called for each node that still has a folder of a deleted job.
     """
 
@@ -66,18 +67,28 @@ class AgentFacts:
             for node in resources.list_all(tx, "node"):
                 self._track_quiet(node)
 
-    def hello(self, hello: Hello) -> Welcomed | NotKnown | NotAllowed:
+    def hello(self, hello: Hello) -> Greeting:
         """Identify the node and store its inventory and instances."""
-        answer, now = self._store.write(lambda tx: (self._accept(tx, hello), tx.now))
+        (answer,) = self.hello_all([hello])
+        if isinstance(answer, BaseException):
+            raise answer
+        return answer
+
+    def hello_all(self, hellos: Sequence[Hello]) -> list[Greeting | BaseException]:
+        """Like `hello` for each of them, in one write. An error concerns its own Hello only."""
+        requests = self._store.write_all([partial(self._accept, hello=hello) for hello in hellos])
+        return [one.error or self._greet(hello, *one.result) for hello, one in zip(hellos, requests, strict=True)]
+
+    def _greet(self, hello: Hello, answer: Greeting, now: float) -> Greeting:
         if isinstance(answer, Welcomed):
             if self._duplicates.connected(hello.node, now):
-                self._store.write(lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT))
+                self._store.write_all([lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT)])
             self._strays[hello.node] = answer.strays
             self._job_folders.add(hello.node, *(i.uid for i in hello.instances), *answer.kept_jobs)
         return answer
 
-    def _accept(self, tx: Tx, hello: Hello) -> Welcomed | NotKnown | NotAllowed:
-        return accept_hello(tx, hello, secrets.token_urlsafe(32), self._machine_token)
+    def _accept(self, tx: Tx, hello: Hello) -> tuple[Greeting, float]:
+        return accept_hello(tx, hello, secrets.token_urlsafe(32), self._machine_token), tx.now
 
     def strays(self) -> tuple[Instance, ...]:
         """Instances that no job wants, and that keep running only because effects are held."""
@@ -142,6 +153,10 @@ class AgentFacts:
     def hurry(self, node: str) -> None:
         """Make effects due now that wait for this node, or whose outcome on it is unknown. Raises StreamMoved."""
         self._store.write(lambda tx: _hurry(tx, node))
+
+    def hurry_all(self, names: Sequence[str]) -> list[BaseException | None]:
+        """Like `hurry` for each node, in one write. Returns the error of each."""
+        return [one.error for one in self._store.write_all([partial(_hurry, node=name) for name in names])]
 
     def disconnected(self, node: str) -> None:
         self._duplicates.disconnected(node)

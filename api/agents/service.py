@@ -20,7 +20,6 @@ import structlog
 from anyio import to_thread
 from grpc import aio
 
-from rmctl.api.agents.heartbeats import HeartbeatBatch
 from rmctl.api.agents.hello import Welcomed
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import (
@@ -37,7 +36,8 @@ from rmctl.api.agents.messages import (
 )
 from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.report_batch import Report, ReportBatch
-from rmctl.api.agents.reports import AgentFacts
+from rmctl.api.agents.reports import AgentFacts, Greeting
+from rmctl.api.agents.shared_writes import SharedWrites
 from rmctl.api.listeners import AddressRefused, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
@@ -57,6 +57,10 @@ HEARTBEAT_SECONDS = 5.0
 QUIET_HEARTBEATS = 6
 """A stream is closed after so many heartbeats without a message."""
 WRITES_AT_ONCE = 32
+HELLOS_AT_ONCE = 64
+HEARTBEATS_AT_ONCE = 10_000
+GATHER_SECONDS = 0.1
+"""A heartbeat waits this long for others."""
 MOST_REPORTS = 256
 """At most so many reports of a node wait to be stored."""
 RESYNC = "the server asks every node again for its instances"
@@ -153,13 +157,16 @@ class AgentService:
         if credentials is None and any(tls for _, tls in targets):
             raise AddressRefused("agents on other machines need TLS, and this server has no certificate")
         self._limiter = anyio.CapacityLimiter(WRITES_AT_ONCE)
-        self._connecting = anyio.CapacityLimiter(WRITES_AT_ONCE)
-        """Agents that come or go wait apart: behind thousands of them, connected nodes would count as silent."""
-        self._heartbeats = HeartbeatBatch(lambda nodes: self._write(self._facts.heartbeats, nodes))
+        self._leaving = anyio.CapacityLimiter(WRITES_AT_ONCE)
+        """Agents that leave wait apart: behind thousands of them, connected nodes would count as silent."""
+        self._heartbeats = SharedWrites[str, None](self._store_heartbeats, HEARTBEATS_AT_ONCE, GATHER_SECONDS)
+        self._hellos = SharedWrites[Hello, Greeting](partial(self._write, self._facts.hello_all), HELLOS_AT_ONCE)
+        self._hurries = SharedWrites[str, None](partial(self._write, self._facts.hurry_all), HEARTBEATS_AT_ONCE)
         self._reports = ReportBatch(lambda reports: self._write(self._facts.report_all, reports))
         self._late: set[str] = set()
         self._late_signal = asyncio.Event()
-        tasks = (self._heartbeats.run(), self._reports.run(), self._hurry_late(), self._close_silent_streams())
+        writers = (self._heartbeats, self._hellos, self._hurries, self._reports)
+        tasks = (*(one.run() for one in writers), self._hurry_late(), self._close_silent_streams())
         self._tasks = [asyncio.create_task(task) for task in tasks]
         server = aio.server(options=OPTIONS)
         handler = grpc.stream_stream_rpc_method_handler(self.session)
@@ -203,7 +210,7 @@ class AgentService:
             if resyncs != self._resyncs:
                 raise StreamEnded(grpc.StatusCode.UNAVAILABLE, RESYNC)
             await stream.write(wire.Down(welcome=welcome))
-            await self._write(self._facts.hurry, hello.node)
+            await self._hurries.store(hello.node)
             self._streams.add(stream)
             try:
                 async with anyio.create_task_group() as tasks:
@@ -219,7 +226,7 @@ class AgentService:
                 async with lock:
                     if self._connections.unregister(hello.node, stream):
                         log.info("node disconnected", node=hello.node)
-                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._connecting)
+                        await to_thread.run_sync(self._facts.disconnected, hello.node, limiter=self._leaving)
         if failures:
             raise failures[0]
 
@@ -235,7 +242,7 @@ class AgentService:
         raise StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, f"no hello within {HELLO_SECONDS:g} s")
 
     async def _welcome(self, hello: Hello) -> wire.Welcome:
-        match await to_thread.run_sync(self._facts.hello, hello, limiter=self._connecting):
+        match await self._hellos.store(hello):
             case NotKnown(text=text):
                 raise StreamEnded(grpc.StatusCode.UNAUTHENTICATED, text)
             case NotAllowed(text=text):
@@ -287,7 +294,7 @@ class AgentService:
                     unneeded = await self._write(
                         self._facts.find_unneeded_images, images_from_wire(up.heartbeat.removable_images)
                     )
-                await self._heartbeats.stored(node)
+                await self._heartbeats.store(node)
                 await stream.write(wire.Down(ack=wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)))
             case "report":
                 seq, instance = parse_report(up.report, node, self._now())
@@ -318,9 +325,12 @@ class AgentService:
             await self._late_signal.wait()
             self._late_signal.clear()
             late, self._late = self._late, set()
-            for node in sorted(late):
-                with suppress(StoreError):  # the effects are due again by themselves
-                    await self._write(self._facts.hurry, node)
+            with suppress(StoreError):  # the effects are due again by themselves
+                await self._write(self._facts.hurry_all, sorted(late))
+
+    async def _store_heartbeats(self, nodes: list[str]) -> list[None]:
+        await self._write(self._facts.heartbeats, nodes)
+        return [None] * len(nodes)
 
     async def _write(self, write: Callable[..., T], *values: object) -> T:
         return await to_thread.run_sync(write, *values, limiter=self._limiter)

@@ -53,6 +53,7 @@ BY_EVENT = {
     "ReconcileFailed": ("rm_reconcile_failures_total",),
     "AlertFailed": ("rm_alerts_failed_total",),
 }
+COUNTED = frozenset({Reserved, EventRecorded, EffectFinished})
 RESTART_CAUSES = ("failed", "lost", "reclaimed", "moved")
 DISPATCHES = frozenset({"StartJob", "PrepareJob", "RunNode"})
 REFUSED_BY_AGENT = "JOB_REJECTED"
@@ -113,7 +114,7 @@ class Counters:
         yield family
 
     def _committed(self, notes: Sequence[object]) -> None:
-        names = [name for note in notes for name in counter_names(note)]
+        names = [name for note in notes if type(note) in COUNTED for name in counter_names(note)]
         causes = [cause for note in notes if isinstance(note, ResourceWritten) for cause in restart_causes(note)]
         if names or causes:
             with self._lock:

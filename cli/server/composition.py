@@ -87,7 +87,6 @@ class Server:
         plugins: Plugins | None = None,
         clouds: Sequence[Cloud] = (),
     ) -> None:
-        settle_in()
         self._plugins = plugins
         self._settings = settings
         self._stopping = asyncio.Event()
@@ -169,6 +168,7 @@ class Server:
         app = build(self._services(token, http))
         serving = self._start_http(app, http)
         renewing = asyncio.create_task(self._renew_certificate()) if self._authority else None
+        settle_in()
         self._ready = True
         await asyncio.to_thread(self._warn_if_paused)
         print(f"rmctl server ready  unix:{self.http_socket}  pid {os.getpid()}", flush=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import time
 from collections.abc import Sequence
@@ -32,6 +33,7 @@ def run(
     store: str | None = None,
 ) -> int:
     """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a local problem."""
+    gc.disable()  # until the server is ready: nearly all that it makes before stays
     from rmctl.cli.server import logging as server_log
     from rmctl.cli.server import settings as server_settings
     from rmctl.cli.server.clouds import check_agent_address, connect

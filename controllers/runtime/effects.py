@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
@@ -17,7 +18,7 @@ from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
 from rmctl.resources.records.effect import Absent, Answer, Applied, EffectRecord, Observation, Rejected, Unknown
 from rmctl.resources.records.event import Event
-from rmctl.store import effects, events, pauses, resources
+from rmctl.store import effects, events, pauses, resource_rows, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import EffectClaim
 from rmctl.store.environment import Environment, Task
@@ -191,6 +192,7 @@ class EffectWorkers:
 
     def _store_all(self, answered: list[Answered]) -> None:
         failed: Failed | None = None
+        debugging = log.is_enabled_for(logging.DEBUG)
         for one, stored in zip(answered, self._store.write_all([one.receipt for one in answered]), strict=True):
             record = one.claim.record
             if isinstance(stored.error, ClaimLost):
@@ -201,6 +203,8 @@ class EffectWorkers:
                 continue
             if stored.error is not None:
                 log.error("receipt failed", effect=record.id, error=str(stored.error))
+                continue
+            if one.outcome == "applied" and not debugging:
                 continue
             (log.debug if one.outcome == "applied" else log.info)(
                 "effect",
@@ -287,11 +291,10 @@ class EffectWorkers:
             return frozenset()
         try:
             with self._store.read() as tx:
-                found = {uid: resources.by_uid(tx, uid) for uid in creating}
+                return frozenset(creating - resource_rows.find_living(tx, sorted(creating)))
         except Exception:  # whether the effects are still wanted is unknown: they are tried again later
             log.exception("the owners of effects cannot be read")
             return None
-        return frozenset(uid for uid, owner in found.items() if owner is None or owner.deleting)
 
     def _receipt(self, tx: Tx, *, claim: EffectClaim, answer: Answer, recovered: bool) -> None:
         stored = effects.answer(tx, claim, answer)

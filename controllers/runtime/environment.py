@@ -28,6 +28,7 @@ def settle_in() -> None:
     sys.setswitchinterval(SWITCH_SECONDS)
     gc.set_threshold(COLLECT_AFTER)
     gc.freeze()
+    gc.enable()
 
 
 class Threads:

@@ -101,6 +101,7 @@ class Fleet:
         self._clear()
         self._load(tx)
         self._unheard -= heard
+        self.touched.update(("node", name) for name in self.nodes.by_name)
 
     @contextmanager
     def planning(self) -> Iterator[None]:
@@ -178,27 +179,22 @@ class Fleet:
             self._job(job)
 
     def follow(self, notes: Sequence[object]) -> None:
-        for note in (note for note in notes if type(note) in FOLLOWED):
+        for note in [note for note in notes if type(note) in FOLLOWED]:
             match note:
                 case ResourceWritten(resource=resource):
                     self._revision = max(self._revision, resource.resource_version)
                     self.problems.put(resource)
+                    self._written(resource)
                 case ResourceDeleted(resource=resource, revision=revision):
                     self._revision = max(self._revision, revision)
                     self.problems.drop(resource)
-                case DevicesSet(number=number) | Reserved(number=number) | Released(number=number):
-                    self._placements = max(self._placements, number)
-                case _:
-                    pass
-            match note:
-                case ResourceWritten(resource=resource):
-                    self._written(resource)
-                case ResourceDeleted(resource=gone):
-                    self._forget(gone)
+                    self._forget(resource)
                 case Reserved(allocation=allocation):
+                    self._placements = max(self._placements, note.number)
                     self.view.put_claim(claim_of(allocation))
                     self._touch(allocation)
                 case Released(allocation=allocation):
+                    self._placements = max(self._placements, note.number)
                     self.view.drop_claim(allocation.id)
                     self._touch(allocation)
                     self.gained.add(allocation.pool)
@@ -206,6 +202,7 @@ class Fleet:
                     self._rooms[name] = room
                     self._show(name)
                 case DevicesSet(node=name, devices=devices):
+                    self._placements = max(self._placements, note.number)
                     self._boards[name] = board_of(devices)
                     self.touched.add(("node", name))
                     self._show(name)
@@ -244,6 +241,7 @@ class Fleet:
             self._homes[pool.name] = "" if fixed is None else fixed.name
             self.gained.add(pool.name)
             for node in self.nodes.list_all(pool.name):
+                self.touched.add(("node", node.name))
                 self._show(node.name)
 
     def _service(self, service: NodeService) -> None:

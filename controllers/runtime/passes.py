@@ -103,6 +103,7 @@ class Passes:
         self._stopping = False
         self._task: Task | None = None
         self.ran = 0
+        self._in_bulk = False
         self._bulk_turn = BULK_EVERY
         """The number of passes at which a large apply goes on in any case."""
 
@@ -137,7 +138,7 @@ class Passes:
         """
         began = self._environment.monotonic()
         try:
-            self._waker.run(tx)
+            self._waker.run(tx, busy=self._in_bulk)
             left = self._together
             while left > 0 and (keys := self._due_keys(tx, left)):
                 left -= len(keys)
@@ -149,10 +150,11 @@ class Passes:
                     if self._environment.monotonic() - began > SLOW_SECONDS:
                         left = 0
                         break
-            self._waker.run(tx)
+            bulk = queue.next_due(tx, queue.BULK)
+            self._in_bulk = bulk is not None and bulk <= tx.now
+            self._waker.run(tx, busy=self._in_bulk)
             self._waker.start_timer()
-            times = (queue.next_due(tx, lane) for lane in (queue.HERE, queue.BULK))
-            return min((at for at in times if at is not None), default=None)
+            return min((at for at in (queue.next_due(tx), bulk) if at is not None), default=None)
         except RunAgain:
             raise
         except BaseException as error:

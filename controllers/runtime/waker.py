@@ -16,6 +16,8 @@ MOST_WOKEN = 64
 APART_SECONDS = 1e-6
 GAUGE_SECONDS = 0.5
 """The figures of pools and nodes are updated at most this late."""
+BUSY_SECONDS = 4.5
+"""During a large apply they wait this much longer: each update costs more, the more nodes and claims there are."""
 
 
 class Waker:
@@ -37,12 +39,12 @@ class Waker:
         self.gauges_at = self._environment.monotonic() + GAUGE_SECONDS
         return True
 
-    def run(self, tx: Tx) -> None:
+    def run(self, tx: Tx, *, busy: bool = False) -> None:
         gained = sorted(self._fleet.gained)
         jobs = [ref for pool in gained for ref in jobs_to_wake(self._fleet.waiting(pool))]
         self._fleet.gained.clear()
         gauges: list[tuple[str, str]] = []
-        if self.gauges_at <= self._environment.monotonic():
+        if self.gauges_at + busy * BUSY_SECONDS <= self._environment.monotonic():
             gauges = sorted(self._fleet.touched)
             self._fleet.touched.clear()
             self.gauges_at = math.inf

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
+from itertools import groupby
+from operator import itemgetter
 
 from rmctl.placement.amounts import Figures
 from rmctl.placement.context import PlanContext
@@ -65,11 +67,13 @@ class BucketSearch:
                 binpack = tier.packing == "binpack"
                 found = buckets.ranked(self.asked, self.exclusion, binpack=binpack, blend=classes.blend)
                 rows.append(_with_keys(found, tier, classes, ranked_class))
-        return merge(*rows, key=sort_key)
+        return rows[0] if len(rows) == 1 else merge(*rows, key=sort_key)
 
 
 def _with_keys(
     found: Iterator[tuple[int, str]], tier: TierPolicy, classes: RankedClasses, ranked_class: RankedClass
 ) -> Iterator[Ranked]:
-    for measure, name in found:
-        yield Ranked(name, tier.name, classes.key(ranked_class, measure), ranked_class.violated)
+    for measure, alike in groupby(found, itemgetter(0)):
+        key = classes.key(ranked_class, measure)
+        for _, name in alike:
+            yield Ranked(name, tier.name, key, ranked_class.violated)

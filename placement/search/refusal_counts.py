@@ -110,7 +110,7 @@ class RefusalCounts:
     def catch_up(self, bucket_index: BucketIndex) -> None:
         """Add the moves since the last call."""
         moved: Counter[str] = Counter()
-        for group, key, by in islice(bucket_index.moves, self._read, None):
+        for group, key, by in bucket_index.moves[self._read :]:
             reason = self.reasons.reason_for(group, key) if self.reasons.covers(group) else None
             if reason is not None:
                 moved[reason] += by

@@ -39,6 +39,7 @@ class TierSearch:
         self.context = context_of(request, fleet, STRAY, policy.plugins)
         self.searched: dict[str, PlanContext] = {}
         """The tiers that were searched for a node."""
+        self._ranked: dict[str, list[Ranked]] = {}
         bucket_index = self.index.bucket_index(request)
         self.special = _special_nodes(request, fleet, self.index)
         asked: tuple[int, ...] = request.asked
@@ -78,11 +79,7 @@ class TierSearch:
 
     def _fitting(self, context: PlanContext, *, compliant: bool, only_best: bool = False) -> Iterator[Ranked]:
         """The nodes of a tier that fit, the best first. With `only_best` the others may be missing."""
-        names = self.special if context.group is None else context.group
-        kept: list[Ranked] = []
-        if names:
-            nodes = find_nodes(names, self.fleet, self.request.pool, context.tier)
-            kept = rank_nodes(self.request, nodes, context, self.policy.ranking, compliant=compliant)
+        kept = [one for one in self._rank_special(context) if not (compliant and one.violated)]
         if context.group is not None:
             return iter(kept)
         classes = ranked_classes(self.request, context, self.policy.ranking, self.index)
@@ -93,6 +90,14 @@ class TierSearch:
         if self.booked is not None:
             found.append(self.booked.ranked(classes, self.buckets, context.tier, compliant=compliant))
         return merge(*found, key=sort_key) if len(found) > 1 else found[0]
+
+    def _rank_special(self, context: PlanContext) -> list[Ranked]:
+        """The nodes of a tier that are checked one by one, and fit."""
+        names, tier = self.special if context.group is None else context.group, context.tier
+        if names and tier.name not in self._ranked:
+            nodes = find_nodes(names, self.fleet, self.request.pool, tier)
+            self._ranked[tier.name] = rank_nodes(self.request, nodes, context, self.policy.ranking, compliant=False)
+        return self._ranked.get(tier.name, [])
 
 
 def _special_nodes(request: Request, fleet: FleetView, index: PoolIndex) -> frozenset[str]:

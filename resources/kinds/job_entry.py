@@ -340,9 +340,13 @@ class Work(Frozen):
             yield "container.login", self.container.login
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
-        """Field and text wherever `${…}` is replaced."""
-        yield from ((f"command[{index}]", part) for index, part in enumerate(self.command or ()))
-        yield from ((f"env.{name}", text) for name, text in self.env.items())
+        """Field and text wherever `${…}` is replaced. Texts that cannot have a reference may be left out."""
+        for index, part in enumerate(self.command or ()):
+            if "$" in part:
+                yield f"command[{index}]", part
+        for name, text in self.env.items():
+            if "$" in text:
+                yield f"env.{name}", text
         for field, probe in (("readiness", self.readiness), ("liveness", self.liveness)):
             if probe is not None:
                 yield from ((f"{field}.exec[{index}]", part) for index, part in enumerate(probe.exec or ()))

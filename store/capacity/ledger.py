@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from sqlalchemy import Integer, Row, bindparam, delete, func, insert, or_, select, update
+from sqlalchemy import Integer, Row, bindparam, case, delete, func, insert, or_, select, update
 from sqlalchemy.dialects.sqlite import insert as upsert
 
 from rmctl.resources.names import Ref
@@ -115,6 +115,23 @@ _value = prepared(
         labels.c.key == bindparam("k"),
     )
 )
+_current = case((func.json_valid(resources.c.status), func.json_extract(resources.c.status, "$.instanceId")))
+_job_claims = prepared(
+    select(allocations.c.uid, allocations.c.instance, resources.c.project, resources.c.name, _current)
+    .outerjoin_from(allocations, resources, resources.c.uid == allocations.c.uid)
+    .where(allocations.c.node == bindparam("n"), allocations.c.kind == "job")
+)
+
+
+class JobClaim(NamedTuple):
+    """An instance with claimed capacity. The last three fields are those of its job, and None if that is deleted."""
+
+    uid: str
+    instance: str
+    project: str | None
+    job: str | None
+    current: str | None
+    """The instance that the status names."""
 
 
 def scalars(allocation: Allocation) -> tuple[tuple[str, int], ...]:
@@ -232,6 +249,11 @@ def list_allocations(
         rows = tx.execute(_listed) if node is None else tx.lookup(_listed_on, {"n": node}, node)
         found = tuple(map(allocation_of, rows))
     return tuple(a for a in found if pool in (None, a.pool) and node in (None, a.node))
+
+
+def list_job_claims(tx: Tx, node: str) -> list[JobClaim]:
+    """Those on a node, without parsing their jobs."""
+    return list(map(JobClaim._make, tx.execute(_job_claims, {"n": node})))
 
 
 def _list_of(tx: Tx, uid: str) -> tuple[Allocation, ...]:

@@ -14,6 +14,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import changes
 from rmctl.store.capacity import allocation_rows
+from rmctl.store.db.json_text import json_text
 from rmctl.store.db.numbering import Numbering
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import placement_log
@@ -40,7 +41,7 @@ def log_devices(tx: Tx, node: str, devices: Iterable[Device]) -> int:
 
 def log_claim(tx: Tx, allocation: Allocation) -> int:
     """Log a new or changed claim, and return the number of the entry."""
-    return _add(tx, CLAIM, allocation.id, canonical(allocation_rows.allocation_values(allocation)))
+    return _add(tx, CLAIM, allocation.id, json_text(allocation_rows.allocation_values(allocation)))
 
 
 def log_release(tx: Tx, allocation: str) -> int:

@@ -14,7 +14,7 @@ from sqlalchemy.pool import NullPool, StaticPool
 from rmctl.store.errors import Refused
 
 READ = {"rm_read": True}
-SHARED = {"check_same_thread": False}
+SHARED = {"check_same_thread": False, "cached_statements": 512}
 WAL_LIMIT = 64 * 1024 * 1024
 GROUP_AND_OTHERS = 0o077
 FIXED = ((3, 51, 3), (3, 50, 7), (3, 44, 6))

@@ -11,7 +11,7 @@ from rmctl.store.db.cached_rows import CachedRows
 from rmctl.store.db.wakes import Wakes
 
 MOST = 10_000
-"""At most so many resources are kept."""
+"""At most so many resources are kept; the one that was not used for longest is dropped first."""
 
 
 class Kept:
@@ -34,7 +34,10 @@ class Kept:
         """Keys whose rows in the queue have changed since the due ones were last read."""
 
     def find(self, ref: Ref) -> Resource[Any, Any] | None:
-        return self._resources.get(ref)
+        found = self._resources.get(ref)
+        if found is not None:
+            self._resources.move_to_end(ref)
+        return found
 
     def by_uid(self, uid: str) -> Resource[Any, Any] | None:
         ref = self._refs.get(uid)
@@ -79,6 +82,10 @@ class Kept:
         """Forget a resource that was removed."""
         self._changed.append(ref)
         self.drop(ref)
+
+    def count_changes(self) -> int:
+        """How often the open transaction has written a resource."""
+        return len(self._changed)
 
     def mark(self) -> tuple[int, int, int]:
         """Where a part of the transaction begins."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict, namedtuple
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import groupby
+from functools import cache
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any
 
@@ -16,6 +18,9 @@ from sqlalchemy.sql.visitors import iterate
 Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
 """From named values to the arguments of the driver, in the order of the placeholders."""
+ROWS_AT_ONCE = (32, 8)
+"""Few sizes, so that the driver keeps them all prepared. Old versions of SQLite take 999 values in a statement."""
+PLAIN_INSERT = re.compile(r"INSERT INTO \w+ \([^()]*\) VALUES (\([^()]*\))")
 
 
 class Rows:
@@ -79,7 +84,13 @@ class Statement:
         changed = 0
         for names, alike in groupby(rows, tuple):
             sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
-            changed += connection.executemany(sql, list(map(arguments, alike))).rowcount
+            left = list(map(arguments, alike))
+            for size, longer in _longer_inserts(sql):
+                while len(left) >= size:
+                    changed += connection.execute(longer, list(chain(*left[:size]))).rowcount
+                    del left[:size]
+            if left:
+                changed += connection.executemany(sql, left).rowcount
         return changed
 
     def run(self, connection: Any, dialect: Dialect, values: dict[str, Any] | Sequence[Values] | None) -> Any:
@@ -113,6 +124,13 @@ class Statement:
 def prepared(element: ClauseElement) -> Statement:
     """Call it once, at import, for a statement that a function runs often."""
     return Statement(element)
+
+
+@cache
+def _longer_inserts(sql: str) -> tuple[tuple[int, str], ...]:
+    """The forms of a plain insert for several rows: `executemany` hands the interpreter over twice for each row."""
+    found = PLAIN_INSERT.fullmatch(sql)
+    return () if found is None else tuple((size, sql + f", {found[1]}" * (size - 1)) for size in ROWS_AT_ONCE)
 
 
 def _arguments(names: tuple[str, ...], given: tuple[str, ...], constants: Values) -> Arguments:

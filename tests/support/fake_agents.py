@@ -12,6 +12,7 @@ import grpc
 from grpc import aio
 
 from rmctl.agent.server.connection import OPTIONS, pauses
+from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.runtime.environment import Threads
@@ -145,7 +146,7 @@ class Fakes:
                 if down.WhichOneof("message") == "ack" and down.ack.heartbeat == seq:
                     break
             self.acknowledged += 1
-            wait = self._heartbeat
+            wait = until_heartbeat(self._heartbeat, time.time())
 
     async def _count(self, change: int) -> None:
         async with self._changed:

@@ -14,6 +14,7 @@ import grpc
 from grpc import aio
 
 from rmctl.agent.server.connection import OPTIONS, pauses
+from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from tests.support.fake_agents import credential_of
@@ -186,7 +187,7 @@ class Workers:
         while True:
             seq += 1
             worker.say(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
-            await asyncio.sleep(self._heartbeat)
+            await asyncio.sleep(until_heartbeat(self._heartbeat, time.time()))
 
     async def _speak(self, worker: Worker, stream: aio.StreamStreamCall[wire.Up, wire.Down]) -> None:
         while True:

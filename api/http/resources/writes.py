@@ -254,6 +254,7 @@ def _store(
         raise being_deleted(ref, live.deletion_timestamp)
     warnings: list[str] = []
     initial_status: Status | None = None
+    parsed = None
     errors = rules.system_label_errors(live, labels)
     if moved:
         _check_size(ref, spec)
@@ -286,6 +287,7 @@ def _store(
             finalizers=system.finalizers,
             status=initial_status,
             generation=generation,
+            spec=parsed,
         )
         return made, warnings
     if live.deletion_timestamp is not None:

@@ -94,7 +94,8 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
 def _without_clock(builder: DecisionBuilder, renewed: JobStatus, *, goes: bool) -> DecisionBuilder:
     """A job that has lost its schedule runs from now on. A backup that got one is stopped."""
     had_clock = builder.status.schedule is not None
-    builder = replace(builder, status=updated(renewed, schedule=None))
+    if had_clock or renewed is not builder.status:
+        builder = replace(builder, status=updated(renewed, schedule=None))
     if builder.job.spec.schedule is not None:
         return _fresh(builder) if goes else builder
     return builder.with_status(phase="pending") if had_clock and not goes else builder

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.expansion import BUNDLE_LABEL
@@ -60,8 +61,7 @@ class NodeState:
     """Why its machine will not come, or not in time."""
 
 
-@dataclass(frozen=True)
-class Sibling:
+class Sibling(NamedTuple):
     """Another job of the same bundle. `untried`: it waits for its first plan."""
 
     ref: Ref
@@ -267,6 +267,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     planned = status.plans or conditions.find(status.conditions, "Unschedulable") is not None
     ready = conditions.find(status.conditions, "Ready")
     untried = waits and not planned
+    refusals = recent_refusals(status, now) if status.refusals else ()
     comes = job.spec.active and (untried or status.phase in COMING)
     return Sibling(
         job.ref,
@@ -279,7 +280,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         moves=moves,
         data_node=status.data_node,
         move=None if status.move is None or status.move.over else status.move,
-        lacking=frozenset(refusal.node for refusal in recent_refusals(status, now)) - {status.node},
+        lacking=frozenset(refusal.node for refusal in refusals) - {status.node},
     )
 
 

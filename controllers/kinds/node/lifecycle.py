@@ -25,7 +25,7 @@ LOST_ANNOTATION = "rmctl/lost"
 """When a person gave the node up. It no longer counts after a later heartbeat."""
 BRAKED_SECONDS = 5.0
 """How often a silent node is checked that the brake keeps from counting as lost."""
-REST_SECONDS = 60.0
+REST_SECONDS = 300.0
 """How often a healthy node is checked. `SilenceDetector` finds the moment in which one falls silent."""
 NEAR_SECONDS = 1.0
 """A node this close to its silence schedules its own check, in case the clock is changed before it."""

@@ -6,7 +6,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.wire import status_document, to_wire, wire_text
+from rmctl.resources.wire import status_document, to_wire
 from tests.support.builders import a_pool
 
 
