@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -68,7 +68,14 @@ class Inbox(NamedTuple):
 class OneThread:
     """A server whose agents answer all orders together. Equal calls run the same statements."""
 
-    def __init__(self, folder: Path, nodes: int = NODES, vcpu: float = 64, together: int = 10**6) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        nodes: int = NODES,
+        vcpu: float = 64,
+        together: int = 10**6,
+        controllers: Iterable[Any] = CONTROLLERS,
+    ) -> None:
         clock = self.clock = Stepped()
         self.store = Store.open(folder, clock)
         names = [f"node-{number}" for number in range(nodes)]
@@ -79,7 +86,7 @@ class OneThread:
             self.store,
             self.fleet,
             clock,
-            {one.kind: one for one in CONTROLLERS},
+            {one.kind: one for one in controllers},
             together=together,
             gather_seconds=GATHER_SECONDS,
             started_at=clock.time,
@@ -105,9 +112,18 @@ class OneThread:
 
     def run(self, jobs: int = BATCH) -> None:
         """Create bundles of one job in one write, and bring them to running."""
+        self.create(jobs)
+        started = self.report()
+        assert started == jobs, f"{started} of {jobs} jobs were started"
+        self.store_answers()
+
+    def create(self, jobs: int) -> None:
         self.clock.time += GATHER_SECONDS
         self.store.write_all([partial(_create, name=f"b{self._bundles + number}") for number in range(jobs)])
         self._bundles += jobs
+
+    def report(self) -> int:
+        """Send the orders, and store the reports of their nodes. Returns their number."""
         self._workers._work()
         reports = []
         for node, command in self._commands:
@@ -115,9 +131,11 @@ class OneThread:
             self._reports += 1
             reports.append(Report(node, self._reports, _ready(command, node, self.clock.time)))
             self._connections.settle(node, command.effect, Applied(command.instance))
-        assert len(reports) == jobs, f"{len(reports)} of {jobs} jobs were started"
         self._commands.clear()
         self.facts.report_all(reports)
+        return len(reports)
+
+    def store_answers(self) -> None:
         self.clock.time += GATHER_SECONDS
         self._workers._store_all(self._workers._take_answered())
 
@@ -129,11 +147,30 @@ class OneThread:
         self.store.close()
 
 
+class Timed:
+    """A controller that adds up the processor time of its decisions."""
+
+    def __init__(self, controller: Any) -> None:
+        self.kind, self.places, self.observe = controller.kind, controller.places, controller.observe
+        self._decide = controller.decide
+        self.seconds = 0.0
+
+    def decide(self, *given: Any) -> Any:
+        began = time.thread_time()
+        decision = self._decide(*given)
+        self.seconds += time.thread_time() - began
+        return decision
+
+
 def measure(jobs: int = 1000) -> Iterator[Figure]:
-    with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder))) as server:
+    timed = list(map(Timed, CONTROLLERS))
+    with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder), controllers=timed)) as server:
         server.run()
-        each = median(busy_seconds(server.run) for _ in range(0, jobs, BATCH)) / BATCH
-    yield Figure("a job in one thread", f"{each * 1000:.2f} ms of processor time, without sockets", "", None)
+        before = sum(one.seconds for one in timed)
+        batches = [busy_seconds(server.run) for _ in range(0, jobs, BATCH)]
+    each, share = median(batches) / BATCH * 1000, (sum(one.seconds for one in timed) - before) / sum(batches)
+    yield Figure("a job in one thread", f"{each:.2f} ms of processor time, without sockets", "", None)
+    yield Figure("  of that", f"{each * share:.2f} ms in its four pure decisions", "", None)
 
 
 def _create(tx: Tx, name: str) -> None:

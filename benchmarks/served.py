@@ -54,6 +54,8 @@ class Burst(NamedTuple):
     """The part of it in the thread of the event loop."""
     kernel_seconds: float
     """The part of it in the kernel, of all threads."""
+    first_seconds: float
+    """Until the first job ran."""
 
 
 class Restart(NamedTuple):
@@ -93,11 +95,11 @@ class Served:
             first = "SELECT min(at) FROM changes WHERE revision > ? AND kind = 'bundle'"
             while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
                 await asyncio.sleep(LOOK_SECONDS)
-            placed, running = await self._follow(revision, jobs)
+            first_ran, placed, running = await self._follow(revision, jobs)
             await self._until_none_is_due()
         each = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
         await self.settle()
-        return Burst(jobs / (placed - began), jobs / (running - began), *each)
+        return Burst(jobs / (placed - began), jobs / (running - began), *each, first_ran - began)
 
     async def idle(self, seconds: float) -> float:
         """The share of a core that the server uses during this time."""
@@ -126,7 +128,7 @@ class Served:
         (node,) = (name for name, agent in self._workers.workers.items() if agent.instances)
         revision = self._value("SELECT max(revision) FROM changes")
         await self._workers.cut(node)
-        _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), LONGEST_SECONDS)
+        _, _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), LONGEST_SECONDS)
         lost_at = "SELECT json_extract(status, '$.lostAt') FROM resources WHERE kind = 'node' AND name = ?"
         return running - instant(self._value(lost_at, node))
 
@@ -140,18 +142,20 @@ class Served:
         while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
             await asyncio.sleep(LOOK_SECONDS)
 
-    async def _follow(self, revision: int, jobs: int, but: str = "") -> tuple[float, float]:
-        """When so many jobs had got a node other than `but` since the revision, and when they ran, in unix seconds."""
-        placed, running, placed_at = set[str](), set[str](), 0.0
+    async def _follow(self, revision: int, jobs: int, but: str = "") -> tuple[float, float, float]:
+        """Unix seconds at which the first of so many jobs ran on a node other than `but`, all had one, and all ran."""
+        placed, running, first_at, placed_at = set[str](), set[str](), 0.0, 0.0
         while len(running) < jobs:
             await asyncio.sleep(LOOK_SECONDS)
             rows = self._database.execute(JOB_CHANGES, (revision,)).fetchall()
             revision = rows[-1][0] if rows else revision
             placed |= {uid for _, uid, node, _ in rows if node and node != but}
             running |= {uid for _, uid, node, phase in rows if phase == "running" and node != but}
+            if not first_at and running:
+                first_at = time.time()
             if not placed_at and len(placed) >= jobs:
                 placed_at = time.time()
-        return placed_at, time.time()
+        return first_at, placed_at, time.time()
 
     def _value(self, sql: str, *arguments: object) -> Any:
         return self._database.execute(sql, arguments).fetchall()[0][0]

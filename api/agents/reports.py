@@ -152,7 +152,9 @@ class AgentFacts:
 
     def hurry(self, node: str) -> None:
         """Make effects due now that wait for this node, or whose outcome on it is unknown. Raises StreamMoved."""
-        self._store.write(lambda tx: _hurry(tx, node))
+        (error,) = self.hurry_all([node])
+        if error is not None:
+            raise error
 
     def hurry_all(self, names: Sequence[str]) -> list[BaseException | None]:
         """Like `hurry` for each node, in one write. Returns the error of each."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from grpc import aio
 
 from rmctl.agent.server import connection
+from rmctl.api.agents.messages import hello_of
 from rmctl.api.agents.service import WRITES_AT_ONCE, AgentService, bind, build, target
 from rmctl.api.listeners import AddressRefused
 from rmctl.api.proto import agent_pb2 as wire
@@ -71,7 +73,11 @@ async def still_answers(channel: aio.Channel) -> bool:
     return bool((await call.read()).welcome.heartbeat_seconds)
 
 
-async def test_a_connected_node_is_heard_while_others_wait_to_connect(world: World):
+async def test_a_connected_node_is_heard_while_others_wait_to_connect(world: World, monkeypatch: pytest.MonkeyPatch):
+    arrived: asyncio.Queue[None] = asyncio.Queue()
+    monkeypatch.setattr(
+        "rmctl.api.agents.service.hello_of", lambda *given: arrived.put_nowait(None) or hello_of(*given)
+    )
     async with a_channel(world) as channel:
         connected = AgentsStub(channel).Session()
         await connected.write(a_hello())
@@ -79,7 +85,8 @@ async def test_a_connected_node_is_heard_while_others_wait_to_connect(world: Wor
         world.facts.welcoming.clear()
         try:
             crowd = [AgentsStub(channel).Session(iter([a_hello(f"n{number}")])) for number in range(WRITES_AT_ONCE)]
-            await world.until(lambda _tx: len(world.facts.greeted) > len(crowd))
+            for _ in (connected, *crowd):
+                await arrived.get()
             await connected.write(wire.Up(heartbeat=wire.Heartbeat(seq=7)))
             assert (await connected.read()).ack.heartbeat == 7
         finally:

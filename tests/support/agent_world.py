@@ -61,16 +61,13 @@ class Watched(AgentFacts):
         self.beats = 0
         self.full = False
         """Whether the disk refuses writes."""
-        self.greeted: list[str] = []
         self.welcoming = threading.Event()
         """Hellos wait until it is set."""
         self.welcoming.set()
 
-    def hello(self, hello: Any) -> Any:
-        self.greeted.append(hello.node)
-        self._ring()
+    def hello_all(self, hellos: Any) -> Any:
         self.welcoming.wait()
-        answer = super().hello(hello)
+        answer = super().hello_all(hellos)
         self._ring()
         return answer
 
@@ -89,10 +86,11 @@ class Watched(AgentFacts):
         super().log_tail(node, tail)
         self._ring()
 
-    def hurry(self, node: str) -> None:
-        super().hurry(node)
-        self.arrivals[node] += 1
+    def hurry_all(self, names: Sequence[str]) -> Any:
+        errors = super().hurry_all(names)
+        self.arrivals.update(names)
         self._ring()
+        return errors
 
     def disconnected(self, node: str) -> None:
         super().disconnected(node)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.expansion import BUNDLE_LABEL
@@ -61,7 +60,8 @@ class NodeState:
     """Why its machine will not come, or not in time."""
 
 
-class Sibling(NamedTuple):
+@dataclass(frozen=True)
+class Sibling:
     """Another job of the same bundle. `untried`: it waits for its first plan."""
 
     ref: Ref

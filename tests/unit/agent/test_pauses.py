@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
-from itertools import accumulate, takewhile
+from itertools import accumulate
 
 import pytest
 
 from rmctl.agent.server.connection import FIRST_PAUSE_SECONDS, ROUND_SECONDS, pauses, round_seconds
+from rmctl.agent.server.session import TICKS, until_heartbeat
 
 AGENTS = 1000
 
@@ -31,9 +32,17 @@ def test_no_second_holds_more_than_its_share(away):
     assert found[-1] <= ROUND_SECONDS
 
 
-def test_a_server_that_is_started_again_is_dialled_at_once():
-    waits = list(takewhile(lambda pause: pause < ROUND_SECONDS / 2, pauses(lambda low, high: high)))
-    assert waits == [0.5, 1.0, 2.0, 4.0]
+@pytest.mark.parametrize("away", [0.1, 1.0, 2.5, 4.0])
+def test_a_server_that_is_started_again_is_dialled_within_a_second(away):
+    assert max(returns(away, seed=7)) <= 1.0
+
+
+@pytest.mark.parametrize("interval", [5.0, 1 / 3])
+def test_heartbeats_are_sent_in_groups_and_never_late(interval):
+    draw = random.Random(7).uniform
+    waits = {now: until_heartbeat(interval, now) for now in (draw(0, interval) for _ in range(AGENTS))}
+    assert all(0.9 * interval < wait <= interval for wait in waits.values())
+    assert len({round(now + wait, 6) for now, wait in waits.items()}) == TICKS
 
 
 @pytest.mark.parametrize(("fence", "within"), [(0.0, ROUND_SECONDS), (40.0, ROUND_SECONDS), (3.0, 1.5), (0.1, 0.5)])

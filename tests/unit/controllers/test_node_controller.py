@@ -118,8 +118,8 @@ def test_silent_then_lost_then_back() -> None:
 def test_a_healthy_node_rests_and_one_that_may_be_silent_soon_does_not() -> None:
     """One look a second finds the silent among all nodes (controllers/runtime/silence.py)."""
     on = NodeStage(facts=replace(facts(), silent_seconds=15))
-    assert on.run().requeue_after == 60
-    assert on.at(13.5).requeue_after == 60
+    assert on.run().requeue_after == 300
+    assert on.at(13.5).requeue_after == 300
     assert on.at(14.5).requeue_after == pytest.approx(0.5)
     on.facts = replace(facts(NOW + 14.5, connected=False), silent_seconds=15)
     assert on.at(14.5).requeue_after == 15

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.wire import status_document, to_wire
+from rmctl.resources.wire import to_wire
+from rmctl.store.resource_rows import change_of, with_texts
+from rmctl.store.store import Store
 from tests.support.builders import a_pool
+from tests.support.fake_environment import Clocked
 
 
 def test_the_text_is_the_canonical_json_of_the_object() -> None:
@@ -27,4 +32,5 @@ def test_the_text_is_the_canonical_json_of_the_object() -> None:
         created_at=1000.5,
         deletion_timestamp=1001.0,
     )
-    assert wire_text(pool, canonical(pool.document), canonical(status_document(status))) == canonical(to_wire(pool))
+    with closing(Store.in_memory(Clocked())) as store, store.read() as tx:
+        assert change_of(tx, with_texts(pool)) == canonical(to_wire(pool))

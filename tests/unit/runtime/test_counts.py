@@ -69,15 +69,10 @@ def test_ten_keys_are_reconciled_in_two_commits(cycle: Cycle) -> None:
 
 
 def test_a_key_costs_few_statements(cycle: Cycle) -> None:
-    """Of the writer: eight inserts, four updates and one deletion. Its questions are answered from memory.
-
-    Four of the inserts are two events: that the effect is pending, and that it was applied.
-    """
+    """Of the writer: four updates and one deletion. Its eight new rows share inserts, and it needs no savepoint."""
     statements: list[str] = []
     cycle.store.writer._connection.driver.set_trace_callback(statements.append)
     cycle.run()
     cycle.store.writer._connection.driver.set_trace_callback(None)
     kinds = Counter(statement.split()[0] for statement in statements)
-    looks, hooks, bounds = 8, 3, {"BEGIN": 2, "COMMIT": 2}
-    parts = {"SAVEPOINT": 20 + hooks, "RELEASE": 20 + hooks}
-    assert kinds == {"INSERT": 80, "UPDATE": 40, "DELETE": 10, "SELECT": looks, **parts, **bounds}
+    assert kinds == {"INSERT": 38, "UPDATE": 40, "DELETE": 10, "SELECT": 16, "BEGIN": 2, "COMMIT": 2}

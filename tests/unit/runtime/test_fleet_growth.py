@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.one_thread import OneThread
+from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
@@ -53,7 +54,7 @@ def _count(folder: Path, nodes: int) -> dict[str, int]:
         server.wait(1.0)
         server.wait(1.0)
         found["no place"] = calls_of_pass(server, Ref("job", "huge.primary.j", "default"), "pending")
-        server.wait(60.0)
+        server.wait(REST_SECONDS)
         server.wait(1.0)
         found["outage"] = calls_of_pass(server, NODE, "silent")
     return found

@@ -133,7 +133,7 @@ def test_labels_are_read_again_at_the_commit(store: Store) -> None:
 
 
 def statements(store: Store, what) -> list[str]:
-    """The statements that a write runs."""
+    """The statements that a write runs if nothing is known from memory."""
     seen: list[str] = []
 
     def traced(tx) -> None:
@@ -143,8 +143,8 @@ def statements(store: Store, what) -> list[str]:
         finally:
             tx._driver.set_trace_callback(None)
 
-    with contextlib.suppress(InsufficientCapacity):
-        store.write(traced)
+    with contextlib.suppress(InsufficientCapacity), store.transaction() as tx:
+        traced(tx)
     return seen
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import delete, update
+from sqlalchemy import delete, insert, update
 
 from benchmarks.one_thread import OneThread
 from rmctl.resources.names import Ref
@@ -26,6 +26,7 @@ JOB = Ref("job", "b0.primary.j", "default")
 def server(tmp_path: Path) -> Iterator[OneThread]:
     with closing(OneThread(tmp_path, nodes=1)) as made:
         made.run(1)
+        made.store.write(lambda tx: resources.labelled(tx, "job", "rmctl/bundle", "b0"))
         yield made
 
 
@@ -48,6 +49,9 @@ def test_a_server_at_work_has_no_findings(server: OneThread) -> None:
         (update(tables.effects).values(request="{}"), ["effects"]),
         (update(tables.effects).values(request="{"), ["effects"]),
         (update(tables.node_facts).values(boot_id="other"), ["node_facts"]),
+        (update(tables.node_scalars).values(allocated=7), ["node_scalars"]),
+        (insert(tables.node_blocks).values(node="node-0", reason="cordoned", cause="", since=0), ["node_blocks"]),
+        (delete(tables.events).where(tables.events.c.kind == "job"), ["events"]),
         (delete(tables.labels), ["labelled"]),
         (update(tables.resources).values(owner=None), [str(JOB), "owned"]),
     ],

@@ -1,0 +1,68 @@
+"""The bundles of a large apply start in waves, and other work does not wait for them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from benchmarks.one_thread import OneThread, Stepped
+from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.passes import BULK_EVERY, GATHER_SECONDS, IN_A_ROW, Passes
+from rmctl.resources.names import Ref
+from rmctl.store import queue, resources
+from rmctl.store.store import Store
+
+BUNDLES = 6 * IN_A_ROW
+TOGETHER = 2 * IN_A_ROW
+
+
+@pytest.fixture
+def server(tmp_path):
+    with closing(OneThread(tmp_path, nodes=1, together=TOGETHER)) as made:
+        made.create(BUNDLES)
+        yield made
+
+
+def jobs(store):
+    with store.read() as tx:
+        return {job.spec.bundle: job.status.phase for job in resources.list_all(tx, "job")}
+
+
+def test_the_first_jobs_run_before_further_bundles_begin(server):
+    server.report()
+    server.store_answers()
+    assert jobs(server.store) == {f"b{number}": "running" for number in range(IN_A_ROW)}
+
+
+def test_a_single_bundle_does_not_wait_for_it(server):
+    server.create(1)
+    assert jobs(server.store)[f"b{BUNDLES}"] == "starting"
+    assert len(jobs(server.store)) < BUNDLES / 2
+
+
+def test_a_bundle_that_is_woken_does_not_wait_for_its_turn(server):
+    server.store.write(lambda tx: queue.enqueue(tx, Ref("bundle", f"b{BUNDLES - 1}", "default")))
+    server.wait(GATHER_SECONDS)
+    assert jobs(server.store)[f"b{BUNDLES - 1}"] == "starting"
+
+
+def test_it_goes_on_while_other_keys_are_due_all_the_time(server):
+    server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(2 * BULK_EVERY)])
+    for _ in range(BULK_EVERY // TOGETHER + 1):
+        server.wait(GATHER_SECONDS)
+    assert len(jobs(server.store)) == 2 * IN_A_ROW
+
+
+def test_the_next_server_finishes_it(server, tmp_path):
+    server.close()
+    clock = Stepped()
+    clock.time = server.clock.time
+    with closing(Store.open(tmp_path, clock)) as store:
+        fleet = Fleet(store)
+        fleet.hydrate()
+        Passes(store, fleet, clock, {one.kind: one for one in CONTROLLERS}, started_at=clock.time).start()
+        for _ in range(2):
+            store.write(lambda _tx: None)
+        assert list(jobs(store).values()) == ["starting"] * BUNDLES

@@ -1,0 +1,189 @@
+"""Deferred writes: no caller can tell them from direct ones."""
+
+from __future__ import annotations
+
+import gc
+import sqlite3
+from contextlib import closing, suppress
+from functools import partial
+from random import Random
+
+import pytest
+from sqlalchemy import func, select, update
+
+from rmctl.resources.kinds.pool import PoolStatus
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.event import Event
+from rmctl.store import changes, effects, events, nodes, queue, resources
+from rmctl.store.capacity import ledger, placement_log
+from rmctl.store.db import tables
+from rmctl.store.db.statements import Statement, prepared
+from rmctl.store.errors import InsufficientCapacity, StoreError
+from rmctl.store.maintenance import memory_audit
+from rmctl.store.specs import managed_fields
+from rmctl.store.store import Store
+from tests.support.builders import POOL, a_pool
+from tests.support.fake_environment import Clocked
+
+NOT_TEXT = "\ud800"
+"""No driver can encode it."""
+
+
+class Hook:
+    def __init__(self, run) -> None:
+        self.run = run
+        self.results = []
+
+    def applies(self, _notes) -> bool:
+        return not self.results
+
+    def committed(self, result) -> None:
+        self.results.append(result)
+
+
+def note(tx, message):
+    return events.add(tx, POOL, "u", Event("Noted", message))
+
+
+def noted(store):
+    with store.read() as tx:
+        return [(one.revision, one.document["message"]) for one in changes.since(tx, 0)]
+
+
+def claim(name, milli):
+    return Allocation(name, name, Ref("job", name, "default"), name, "local", "n", milli)
+
+
+def step(tx, draw, seen):
+    """A random write or read of few resources, so that they meet often."""
+    name, other = (f"r{draw.randrange(5)}" for _ in range(2))
+    ref, number = Ref("pool", name), draw.randrange(4)
+    found = partial(resources.get, tx, ref)
+    choices = [
+        lambda: resources.create(tx, Ref("pool", name), a_pool(), uid=name, owner=other, labels={"k": other}),
+        lambda: resources.create(tx, Ref("node", name), {"pool": "local"}, uid=f"n{name}", owner=other),
+        lambda: resources.replace_status(tx, found(), PoolStatus(node_count=number)),
+        lambda: resources.replace(tx, found(), labels={"k": other}),
+        lambda: events.add(tx, ref, name, Event("Noted", other)),
+        lambda: effects.record(tx, found(), Effect("Run", other, "agents", {"n": number % 2})),
+        lambda: ledger.reserve(tx, claim(name, 1 + number)),
+        lambda: ledger.release(tx, name),
+        lambda: nodes.put_instance(tx, Instance(name, other, "primary", "n", number, "running")),
+        lambda: managed_fields.put(tx, found().uid, other, {"n": number}),
+        lambda: queue.enqueue(tx, ref, tx.now + number),
+        lambda: (resources.by_uid(tx, name), resources.children(tx, other)),
+        lambda: resources.list_all(tx, "node"),
+        lambda: resources.labelled(tx, "pool", "k", other),
+        lambda: (effects.list_of(tx, name), nodes.list_instances(tx, uid=name)),
+        lambda: (ledger.list_allocations(tx, uid=name), ledger.list_allocations(tx, node="n")),
+        lambda: (managed_fields.find(tx, name, other), managed_fields.managers(tx, name)),
+        lambda: tx.kept and tx.kept.clear(),
+    ]
+    seen.append(draw.choice(choices)())
+
+
+def part(tx, draw, seen, depth):
+    for _ in range(5):
+        try:
+            tx.attempt(
+                partial(part, depth=depth - 1, draw=draw, seen=seen) if depth else partial(step, draw=draw, seen=seen)
+            )
+        except StoreError as error:
+            seen.append(type(error))
+    if depth < 2 and draw.random() < 0.3:
+        raise StoreError("undone")
+
+
+def history(tx, seed, runs):
+    runs.append([])
+    ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
+    part(tx, Random(seed), runs[-1], 2)
+
+
+def content(store):
+    """Without the count of wakes: a key that is woken in memory gets its row once."""
+    with store.read() as tx:
+        return {
+            table.name: sorted(tx.execute(select(*(one for one in table.c if one.name != "wakes"))).all(), key=str)
+            for table in tables.metadata.sorted_tables
+            if table.name not in ("meta", "commits", "servers")
+        }
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_random_transaction_reads_and_stores_the_same_as_without_memory(store, seed):
+    expected, runs = [], []
+    with closing(Store.in_memory(Clocked())) as plain:
+        with plain.transaction() as tx:
+            history(tx, seed, expected)
+        store.write(partial(history, seed=seed, runs=runs))
+        assert runs == expected
+        assert content(store) == content(plain)
+    assert memory_audit.verify(store.writer) == ()
+
+
+def test_a_refused_row_fails_its_own_request_only(store):
+    requests = store.write_all([partial(note, message=text) for text in ("one", NOT_TEXT, "two")])
+    assert [type(one.error) for one in requests] == [type(None), UnicodeEncodeError, type(None)]
+    assert noted(store) == [(1, "one"), (2, "two")]
+
+
+OVERFLOW = prepared(select(func.abs(-(2**63))))
+
+
+@pytest.mark.parametrize("fail", [partial(note, message=NOT_TEXT), lambda tx: tx.execute(OVERFLOW).all()])
+def test_a_failing_part_of_a_hook_is_undone_alone_even_if_its_errors_are_caught(store, fail):
+    def run(tx):
+        note(tx, "two")
+        with suppress(Exception):
+            tx.attempt(lambda tx: (events.add_new(tx, POOL, "u", Event("Noted", "undone")), fail(tx), changes.head(tx)))
+        with suppress(StoreError):
+            note(tx, "three")
+
+    store.add_commit_hook(hook := Hook(run))
+    store.write(partial(note, message="one"))
+    assert (noted(store), len(hook.results)) == ([(1, "one"), (2, "two"), (3, "three")], 1)
+
+
+def test_the_database_refuses_a_claim_that_the_memory_would_allow(store):
+    store.write(lambda tx: (ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)}), ledger.reserve(tx, claim("a", 1))))
+    with store.transaction() as tx:
+        tx.write(update(tables.node_scalars).values(capacity=1))
+    with pytest.raises(InsufficientCapacity):
+        store.write(lambda tx: ledger.reserve(tx, claim("b", 1)))
+    with store.read() as tx:
+        assert [one.id for one in ledger.list_allocations(tx)] == ["a"]
+
+
+def test_many_rows_keep_their_order(store):
+    store.write(lambda tx: [events.add_new(tx, POOL, "u", Event("Noted", str(number))) for number in range(1, 76)])
+    assert noted(store) == [(number, str(number)) for number in range(1, 76)]
+
+
+def test_a_number_of_the_placement_log_is_not_used_again(store):
+    first = store.write(lambda tx: placement_log.log_release(tx, "a"))
+    store.write(lambda tx: (note(tx, "one"), placement_log.compact(tx)))
+    assert store.write(lambda tx: placement_log.log_release(tx, "b")) == first + 1
+
+
+def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
+    queries = [one for one in gc.get_objects() if type(one) is Statement and not one.table]
+    assert len(queries) > 50
+    read = set()
+
+    def authorize(action, table, *_):
+        if action == sqlite3.SQLITE_READ and table in tables.metadata.tables:
+            read.add(table)
+        return sqlite3.SQLITE_OK
+
+    with closing(Store.in_memory(Clocked())) as store:
+        driver = store.writer._connection.driver
+        for query in queries:
+            compiled = query.element.compile(dialect=store.engine.dialect)
+            read.clear()
+            driver.set_authorizer(authorize)
+            driver.execute(f"EXPLAIN {compiled}", [None] * len(compiled.positiontup))
+            assert read == query.reads() - {"sqlite_sequence"}, str(compiled)
