@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from statistics import median
+from statistics import mean, median
 
 from benchmarks import lost, one_thread
 from benchmarks.figures import Figure
@@ -26,11 +26,13 @@ def measure(jobs: int = 1000) -> Iterator[Figure]:
     yield Figure("SQL floor", text, "", None)
     yield from one_thread.measure(jobs)
     few, many = max(jobs // 10, 1), 5 * jobs
+    yield from _rates(run_apart(_bursts, many, VCPU, jobs), many, floor)
     usual = run_apart(_bursts, few, VCPU, jobs)
     yield from _rates(usual, few, floor)
-    yield from _rates(run_apart(_bursts, many, VCPU, jobs), many, floor)
     grown = run_apart(_bursts, few, GROWTH * VCPU, GROWTH * jobs, 1)
-    placed, running = usual.placed / grown.placed, usual.running / grown.running
+    around = (usual, run_apart(_bursts, few, VCPU, jobs))
+    placed = mean(one.placed for one in around) / grown.placed
+    running = mean(one.running for one in around) / grown.running
     text = f"placed {placed:.2f} ×, running {running:.2f} × slower; {grown.busy_seconds * 1000:.2f} ms a job"
     yield Figure(f"{GROWTH} × jobs, and a node", text, "≤ 1.1 × slower", max(placed, running) <= 1.1)
     text = f"{usual.first_seconds:.1f} s of {jobs:,} jobs, {grown.first_seconds:.1f} s of {GROWTH * jobs:,}"

@@ -10,7 +10,6 @@ from itertools import zip_longest
 from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
-import orjson
 from sqlalchemy import bindparam, or_, select, update
 
 from rmctl.resources import registry
@@ -226,7 +225,8 @@ def list_pending_jobs(tx: Tx) -> tuple[AnyResource, ...]:
 
 
 def _is_pending(row: Any) -> bool:
-    return orjson.loads(row.status).get("phase") in (None, "pending")
+    may_be = '"pending"' in row.status or '"phase"' not in row.status
+    return may_be and json.loads(row.status).get("phase") in (None, "pending")
 
 
 def find_job_status(tx: Tx, uid: str) -> JobStatus | None:

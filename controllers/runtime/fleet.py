@@ -168,12 +168,12 @@ class Fleet:
         self._boards = {node: board_of(found) for node, found in device_bookings.all_devices(tx).items()}
         self._facts = {facts.node: facts for facts in nodes.all_facts(tx)}
         self._unheard = {name for name, facts in self._facts.items() if not facts.connected}
+        for allocation in ledger.list_allocations(tx):  # first: each node then adds up its claims once
+            self.view.put_claim(claim_of(allocation))
         for node in resources.list_all(tx, "node"):
             assert isinstance(node, Node)
             self.nodes.put(node)
             self._show(node.name)
-        for allocation in ledger.list_allocations(tx):
-            self.view.put_claim(claim_of(allocation))
         for job in (*resource_rows.list_pending_jobs(tx), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._job(job)
