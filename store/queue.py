@@ -246,6 +246,14 @@ def due_in_bulk(tx: Tx, limit: int) -> list[Due]:
     return list(_due_rows(tx, limit, BULK))
 
 
+def count_bulk_with(tx: Tx, ref: Ref) -> int:
+    """How many bundles of large applies wait, if this key is one of them; else 0."""
+    row = tx.execute(_row, _key_values(ref)).first()
+    if row is None or row.lane != BULK:
+        return 0
+    return int(tx.execute(select(func.count()).where(table.c.lane == BULK)).scalar_one())
+
+
 def take(tx: Tx, due: Due, *, token: Callable[[], str], backoff: Backoff) -> Claim | None:
     """Take a key to reconcile it within this transaction, without a lease. None if it is not due any more."""
     ref, row = Ref(due.kind, due.name, due.project), cast("Any", due)

@@ -6,8 +6,8 @@ import asyncio
 import gc
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
@@ -23,6 +23,17 @@ if TYPE_CHECKING:
     from rmctl.controllers.providers.machines.cloud import Cloud
 
 
+@contextmanager
+def _without_collections() -> Iterator[None]:
+    """Nearly all objects of a starting server stay. It enables the garbage collector itself once it is ready."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
+@_without_collections()
 def run(
     *,
     data: Path | None,
@@ -33,7 +44,6 @@ def run(
     store: str | None = None,
 ) -> int:
     """Run a server and return its exit code: 0 after a clean stop, 2 for invalid settings, 5 for a local problem."""
-    gc.disable()  # until the server is ready: nearly all that it makes before stays
     from rmctl.cli.server import logging as server_log
     from rmctl.cli.server import settings as server_settings
     from rmctl.cli.server.clouds import check_agent_address, connect

@@ -13,6 +13,7 @@
 #
 # A transaction ends after some passes. The dispatcher begins the next one, also for keys that become due later. While
 # there is much to do, passes wait a moment after each batch: the changes of many writes then need one pass.
+# The bundles of a large apply enter step 1 in waves, whenever no other key is due.
 
 from __future__ import annotations
 

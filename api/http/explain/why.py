@@ -37,7 +37,7 @@ from rmctl.resources.records.exits import signal_name
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire
-from rmctl.store import effects, events, nodes, resources
+from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger, windows
 from rmctl.store.db.transaction import Tx
 
@@ -88,6 +88,10 @@ def why(tx: Tx, resource: Stored, explanation: Explanation | None, known: Findin
         *_open_effects(tx, resource),
         *_recent(tx, resource),
     ]
+    if left := queue.count_bulk_with(tx, resource.ref):
+        bundles = counted(left, "bundle", "bundles")
+        line = f"{resource.ref} waits for its turn in a large apply, with {bundles} left to begin."
+        steps = (f"rmctl reconcile {resource.ref}",)
     pause = pause_notice(tx)
     if pause:
         line, steps = f"{line.rstrip('.')}. {pause}", (RESUME, *steps)

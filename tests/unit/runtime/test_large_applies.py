@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from benchmarks.one_thread import OneThread, Stepped
+from rmctl.api.http.explain.why import why
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import BULK_EVERY, GATHER_SECONDS, IN_A_ROW, Passes
@@ -46,6 +47,14 @@ def test_a_bundle_that_is_woken_does_not_wait_for_its_turn(server):
     server.store.write(lambda tx: queue.enqueue(tx, Ref("bundle", f"b{BUNDLES - 1}", "default")))
     server.wait(GATHER_SECONDS)
     assert jobs(server.store)[f"b{BUNDLES - 1}"] == "starting"
+
+
+def test_a_waiting_bundle_says_why_and_what_helps(server):
+    with server.store.read() as tx:
+        first, last = (why(tx, resources.get(tx, Ref("bundle", name, "default")), None) for name in ("b0", "b191"))
+    assert last.sentence == "bundle/b191 waits for its turn in a large apply, with 160 bundles left to begin."
+    assert last.steps == ("rmctl reconcile bundle/b191",)
+    assert "large apply" not in first.sentence
 
 
 def test_it_goes_on_while_other_keys_are_due_all_the_time(server):
