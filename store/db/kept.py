@@ -10,7 +10,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store.db.cached_rows import CachedRows
 from rmctl.store.db.wakes import Wakes
 
-MOST = 10_000
+MOST = 4096
 """At most so many resources are kept; the one that was not used for longest is dropped first."""
 
 
