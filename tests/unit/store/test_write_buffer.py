@@ -10,7 +10,12 @@ from random import Random
 
 import pytest
 from sqlalchemy import func, select, update
+from structlog.testing import capture_logs
 
+from benchmarks.cycle import OneEffect
+from benchmarks.one_thread import Stepped
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
@@ -25,6 +30,7 @@ from rmctl.store.errors import InsufficientCapacity, StoreError
 from rmctl.store.maintenance import memory_audit
 from rmctl.store.specs import managed_fields
 from rmctl.store.store import Store
+from tests.support import postgres
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
 
@@ -187,3 +193,30 @@ def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
             driver.set_authorizer(authorize)
             driver.execute(f"EXPLAIN {compiled}", [None] * len(compiled.positiontup))
             assert read == query.reads() - {"sqlite_sequence"}, str(compiled)
+
+
+@pytest.mark.parametrize("losses", [1, 2])
+def test_a_pass_that_loses_its_connection_is_not_a_failed_pass(tmp_path, losses):
+    """The first attempt defers its rows, the second one has savepoints."""
+    clock, left = Stepped(), [None] * losses
+
+    class Losing(OneEffect):
+        def decide(self, resource, view, facts):
+            if left:
+                left.pop()
+                store.writer._connection.driver.close()
+            return super().decide(resource, view, facts)
+
+    with (
+        closing(postgres.open_store(postgres.emptied(), tmp_path, Clocked(clock.time))) as store,
+        capture_logs() as lines,
+    ):
+        fleet = Fleet(store)
+        fleet.hydrate()
+        Passes(store, fleet, clock, {"pool": Losing()}, started_at=clock.time).start()
+        store.write(lambda tx: resources.create(tx, POOL, a_pool()))
+        clock.time += 10
+        store.write(lambda _tx: None)
+        with store.read() as tx:
+            assert len(effects.list_all(tx)) == 1
+    assert (left, [line for line in lines if line["log_level"] == "error"]) == ([], [])
