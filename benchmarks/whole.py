@@ -35,7 +35,7 @@ def measure(jobs: int = 1000) -> Iterator[Figure]:
     running = mean(one.running for one in around) / grown.running
     text = f"placed {placed:.2f} ×, running {running:.2f} × slower; {grown.busy_seconds * 1000:.2f} ms a job"
     yield Figure(f"{GROWTH} × jobs, and a node", text, "≤ 1.1 × slower", max(placed, running) <= 1.1)
-    text = f"{usual.first_seconds:.1f} s of {jobs:,} jobs, {grown.first_seconds:.1f} s of {GROWTH * jobs:,}"
+    text = f"{usual.first_seconds:.1f} s with {jobs:,} jobs, {grown.first_seconds:.1f} s with {GROWTH * jobs:,}"
     yield Figure("created → first runs", text, "", None)
     yield from run_apart(_at_rest, jobs, GROWTH * jobs)
     yield from lost.measure()

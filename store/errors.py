@@ -14,8 +14,10 @@ class StoreError(Exception):
 
 
 class NotFound(StoreError):
-    def __init__(self, ref: Ref) -> None:
+    def __init__(self, ref: Ref, waiting: Ref | None = None) -> None:
+        """`waiting` is the bundle of a job, if it waits for its turn in a large apply."""
         super().__init__(f"{ref} not found")
+        self.waiting = waiting
         self.ref = ref
 
 

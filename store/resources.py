@@ -109,7 +109,8 @@ def get(tx: Tx, ref: Ref) -> AnyResource:
     """Raises NotFound."""
     found = find(tx, ref)
     if found is None:
-        raise NotFound(ref)
+        bundle = Ref("bundle", ref.name.partition(".")[0], ref.project)
+        raise NotFound(ref, bundle if ref.kind == "job" and queue.count_bulk_with(tx, bundle) else None)
     return found
 
 

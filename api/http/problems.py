@@ -157,6 +157,9 @@ def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
             return conflict(error.ref, str(error))
         case store_errors.Conflict():
             return stale(error.ref, error.expected, error.found)
+        case store_errors.NotFound(waiting=Ref() as bundle):
+            message = f"{not_found(error.ref).message}; {bundle} waits for its turn in a large apply"
+            return Problem(404, "NotFound", message, ref=error.ref, hint=f"rmctl reconcile {bundle}")
         case store_errors.NotFound():
             return not_found(error.ref)
         case store_errors.BeingDeleted():

@@ -14,7 +14,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_named, jobs
 from rmctl.cli.errors import UsageProblem
 from rmctl.cli.views.summary import Summary, read_table
-from rmctl.cli.views.wire import Document, name, project_and_name, spec
+from rmctl.cli.views.wire import Document, name, project_and_name, spec, status
 
 RESERVATION_ORDER = 40
 """Before bundles, which may run in them."""
@@ -71,7 +71,9 @@ def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[T
 def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
     listed = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}).items
     if not listed:
-        fetch(session, Target(BUNDLE, bundle))
+        if not status(fetch(session, Target(BUNDLE, bundle))).get("observedGeneration"):
+            waits = f"bundle/{bundle} has no jobs yet: it waits for its turn"
+            raise UsageProblem(waits, hint=f"rmctl reconcile bundle/{bundle}")
         raise UsageProblem(f"bundle/{bundle} has no jobs")
     found = [Target(JOB, name(job)) for job in listed if manual or spec(job).get("startMode") != "manual"]
     if not found:

@@ -159,10 +159,8 @@ def apply(
 
 
 def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: References) -> Written:
-    """Patch the current resource. Raises a problem."""
-    live = resources.find(tx, ref)
-    if live is None:
-        raise not_found(ref)
+    """Patch the current resource. Raises a problem, and NotFound."""
+    live = resources.get(tx, ref)
     submission, desired = patch(tx, live)
     rules.check_preconditions(live, submission)
     errors = rules.removed_system_label_errors(live, desired["labels"] or {})

@@ -8,11 +8,13 @@ import pytest
 
 from benchmarks.one_thread import OneThread, Stepped
 from rmctl.api.http.explain.why import why
+from rmctl.api.http.problems import translate
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import BULK_EVERY, GATHER_SECONDS, IN_A_ROW, Passes
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
+from rmctl.store.errors import NotFound
 from rmctl.store.store import Store
 
 BUNDLES = 6 * IN_A_ROW
@@ -55,6 +57,14 @@ def test_a_waiting_bundle_says_why_and_what_helps(server):
     assert last.sentence == "bundle/b191 waits for its turn in a large apply, with 160 bundles left to begin."
     assert last.steps == ("rmctl reconcile bundle/b191",)
     assert "large apply" not in first.sentence
+
+
+@pytest.mark.parametrize(("bundle", "hint"), [("b191", "rmctl reconcile bundle/b191"), ("b0", ""), ("other", "")])
+def test_a_missing_job_names_its_bundle_if_that_waits(server, bundle, hint):
+    with server.store.read() as tx, pytest.raises(NotFound) as raised:
+        resources.get(tx, Ref("job", f"{bundle}.primary.web", "default"))
+    problem = translate(raised.value)
+    assert (problem.hint, "large apply" in problem.message) == (hint, bool(hint))
 
 
 def test_it_goes_on_while_other_keys_are_due_all_the_time(server):
