@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sqlite3
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -23,7 +24,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
 from rmctl.store import changes, effects, events, nodes, queue, resources
-from rmctl.store.capacity import ledger, placement_log
+from rmctl.store.capacity import ledger, placement_log, windows
 from rmctl.store.db import tables
 from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.errors import InsufficientCapacity, StoreError
@@ -31,9 +32,10 @@ from rmctl.store.maintenance import memory_audit
 from rmctl.store.specs import managed_fields
 from rmctl.store.store import Store
 from tests.support import postgres
-from tests.support.builders import POOL, a_pool
+from tests.support.builders import POOL, a_bundle, a_pool
 from tests.support.fake_environment import Clocked
 
+LATER = Ref("reservation", "later", "default")
 NOT_TEXT = "\ud800"
 """No driver can encode it."""
 
@@ -129,6 +131,42 @@ def test_a_random_transaction_reads_and_stores_the_same_as_without_memory(store,
         assert runs == expected
         assert content(store) == content(plain)
     assert memory_audit.verify(store.writer) == ()
+
+
+LOOKUPS = {
+    "by name": lambda tx: resources.find(tx, Ref("bundle", "b", "default")),
+    "by uid": lambda tx: resources.by_uid(tx, "a"),
+    "by owner": lambda tx: resources.children(tx, "owner"),
+    "by kind": lambda tx: resources.list_all(tx, "bundle"),
+    "equal event": lambda tx: events.add(tx, POOL, "a", Event("ResourceCreated", "created")) == 1,
+    "instances": lambda tx: nodes.list_instances(tx, uid="a"),
+    "effects": lambda tx: effects.list_of(tx, "a"),
+    "claims of a job": lambda tx: ledger.list_allocations(tx, uid="a"),
+    "claims on a node": lambda tx: ledger.list_allocations(tx, node="n"),
+    "timed claims": lambda tx: (
+        windows.required(tx, replace(claim("b", 3), starts_at=9000.0, ends_at=9001.0, owner=LATER))["vcpu"] < 3
+    ),
+    "amounts": lambda tx: ledger.free_amounts(tx, "n") == (("vcpu", 7),),
+    "fields": lambda tx: managed_fields.find(tx, "a", "me"),
+    "managers": lambda tx: managed_fields.managers(tx, "a"),
+}
+
+
+@pytest.mark.parametrize("name", LOOKUPS)
+def test_a_lookup_finds_deferred_rows_that_the_memory_has_dropped(store, name):
+    def write(tx):
+        ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
+        made = resources.create(tx, Ref("bundle", "b", "default"), a_bundle(), uid="a", owner="owner")
+        effects.list_of(tx, "a")
+        effects.record(tx, made, Effect("Run", "run", "agents", {}))
+        ledger.reserve(tx, replace(claim("a", 1), starts_at=1000.0, ends_at=2000.0))
+        nodes.put_instance(tx, Instance("a", "i", "primary", "n", 1, "running"))
+        managed_fields.put(tx, "a", "me", {"n": 1})
+        assert tx.connection.exec_driver_sql("SELECT count(*) FROM resources").scalar_one() == 0
+        tx.kept.clear()
+        return LOOKUPS[name](tx)
+
+    assert store.write(write)
 
 
 def test_a_refused_row_fails_its_own_request_only(store):
