@@ -8,7 +8,7 @@ from rmctl.resources.canonical_json import canonical
 
 
 def json_text(value: object) -> str:
-    """Like `canonical`, five times as fast. Raises ValueError for types that JSON does not have.
+    """Like `canonical`, several times as fast. Raises ValueError for types that JSON does not have.
 
     It writes very small and very large numbers differently, and NaN as null. So it is neither for fingerprints, which
     outlive a version, nor for the values of users.
