@@ -11,7 +11,7 @@ from statistics import mean, median
 from benchmarks import lost, one_thread
 from benchmarks.figures import Figure
 from benchmarks.floor import Floor, measure_floor
-from benchmarks.served import Burst, run_apart, served
+from benchmarks.served import Burst, Restart, run_apart, served
 from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 
 ROUNDS = 3
@@ -64,7 +64,8 @@ async def _at_rest(nodes: int, jobs: int) -> list[Figure]:
     async with served(nodes, SMALL_VCPU, jobs=jobs) as server:
         idle = await server.idle(REST_SECONDS)
         memory = server.process.memory_info().rss / 2**20
-        restart = await server.restart()
+        restarts = [await server.restart() for _ in range(ROUNDS)]
+    restart = Restart(*map(median, zip(*restarts, strict=True)))
     fleet = f"{jobs:,} jobs on {nodes:,} nodes"
     back = f"{restart.adopted:.1f} s; ready after {restart.ready:.1f} s, processor time {restart.busy_seconds:.1f} s"
     return [

@@ -43,10 +43,9 @@ _upsert_facts = prepared(
 )
 _promised = cast(func.json_extract(node_facts.c.inventory, f"$.{SILENT_SECONDS}"), Double)
 _begins = func.max(node_facts.c.last_heartbeat, bindparam("started")) + _promised
-_fell_silent = prepared(  # the first condition avoids parsing the inventory of most nodes
+_fell_silent = prepared(
     select(node_facts.c.node)
     .where(
-        node_facts.c.last_heartbeat < bindparam("until"),
         _promised > 0,
         _begins > bindparam("after"),
         _begins <= bindparam("until"),

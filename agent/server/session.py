@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 WELCOME_SECONDS = 10.0
 MISSED_HEARTBEATS = 3
-TICKS = 10
+TICKS = 5
 """Heartbeats of a fleet are sent at so many instants of each interval."""
 log = structlog.get_logger()
 

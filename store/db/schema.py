@@ -8,11 +8,7 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from alembic import command
-from alembic.config import Config
-from alembic.migration import MigrationContext
-from alembic.script import ScriptDirectory
-from sqlalchemy import Connection, Engine, insert, select
+from sqlalchemy import Connection, Engine, insert, inspect, select
 from sqlalchemy.exc import DatabaseError
 
 from rmctl.store.db.tables import meta
@@ -24,16 +20,16 @@ LOG_FLAG = 18
 
 
 class Schema:
-    """The migrations of a program, by default of this one. `known` are their revisions, `head` is the newest."""
+    """The migrations of a program, by default of this one. `known` are their revisions, `head` is the newest.
+
+    The name of a migration's file begins with its revision. Alembic is slow to import, and most starts do not need it.
+    """
 
     def __init__(self, migrations: Path | None = None, migrated: Callable[[], None] | None = None) -> None:
-        self._config = Config()
-        self._config.attributes["migrated"] = migrated
-        scripts_folder = str(migrations or _own_migrations())
-        self._config.set_main_option("script_location", scripts_folder.replace("%", "%%"))
-        scripts = ScriptDirectory.from_config(self._config)
-        self.known = frozenset(script.revision for script in scripts.walk_revisions())
-        self.head = str(scripts.get_current_head())
+        self._migrations = migrations or _own_migrations()
+        self._migrated = migrated
+        self.known = frozenset(path.name.partition("_")[0] for path in self._migrations.glob("versions/[0-9]*_*.py"))
+        self.head = max(self.known)
 
     def check(self, path: Path, store: str = "") -> None:
         """Raises Newer for a newer schema, and Refused for a file that is damaged or not a database. Never writes.
@@ -69,7 +65,7 @@ class Schema:
         try:
             with engine.connect() as connection:
                 with connection.begin():
-                    found = MigrationContext.configure(connection).get_current_revision()
+                    found = find_revision(connection)
                 if found is not None and found != self.head and keep is not None:
                     keep(found)
                 if found != self.head:
@@ -80,12 +76,26 @@ class Schema:
             raise Refused(f"the database cannot be read: {getattr(error, 'orig', error)}") from error
 
     def migrate(self, connection: Connection) -> None:
-        self._config.attributes["connection"] = connection
-        command.upgrade(self._config, "head")
+        from alembic import command
+        from alembic.config import Config
+
+        config = Config(attributes={"connection": connection, "migrated": self._migrated})
+        config.set_main_option("script_location", str(self._migrations).replace("%", "%%"))
+        command.upgrade(config, "head")
 
     def stamp(self, connection: Connection) -> None:
         """Record that the tables are those of the newest revision."""
-        MigrationContext.configure(connection).stamp(ScriptDirectory.from_config(self._config), self.head)
+        from alembic.migration import MigrationContext
+        from alembic.script import ScriptDirectory
+
+        MigrationContext.configure(connection).stamp(ScriptDirectory(self._migrations), self.head)
+
+
+def find_revision(connection: Connection) -> str | None:
+    if not inspect(connection).has_table("alembic_version"):
+        return None
+    found: str | None = connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar()
+    return found
 
 
 def check_revision(path: Path, recorded: int) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict, namedtuple
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any
@@ -157,5 +157,4 @@ def _row_maker(columns: Sequence[str]) -> Callable[[Any], Any]:
         def _mapping(self) -> dict[str, Any]:
             return dict(zip(columns, self, strict=True))
 
-    make: Callable[[Any], Any] = Row._make
-    return make
+    return partial(tuple.__new__, Row)

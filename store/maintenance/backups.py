@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from alembic.migration import MigrationContext
 from sqlalchemy import Connection, Engine, TableClause, create_engine, func, inspect, select, table
 from sqlalchemy.exc import DatabaseError
 from sqlalchemy.pool import NullPool
@@ -21,7 +20,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.store.auth.secrets import any_sealed
 from rmctl.store.db import meta
 from rmctl.store.db.engine import READ, open_engine
-from rmctl.store.db.schema import Schema
+from rmctl.store.db.schema import Schema, find_revision
 from rmctl.store.db.tables import changes
 from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
 from rmctl.store.db.transfer import replace_rows
@@ -121,7 +120,7 @@ def last(tx: Tx) -> Document | None:
 
 
 def _schema(connection: Connection, path: Path, schema: Schema) -> str:
-    found = MigrationContext.configure(connection).get_current_revision()
+    found = find_revision(connection)
     if found is None:
         raise Refused(f"{path}: is not an rmctl database")
     if found not in schema.known:
@@ -153,7 +152,7 @@ def copy(engine: Engine, path: Path) -> None:
 def copy_rows(source: Connection, path: Path) -> None:
     """Write the snapshot of a database on PostgreSQL to a new SQLite file. Raises Failed, Refused, OSError."""
     schema = Schema()
-    found = MigrationContext.configure(source).get_current_revision()
+    found = find_revision(source)
     if found is None:
         raise Refused("the database has no store of rmctl")
     if found != schema.head:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from alembic.migration import MigrationContext
 from sqlalchemy import Connection, extract, func, inspect, select
 
 from rmctl.store.cluster.postgres.dialect import FUNCTIONS
 from rmctl.store.cluster.servers import LEASE_SECONDS
-from rmctl.store.db.schema import Schema
+from rmctl.store.db.schema import Schema, find_revision
 from rmctl.store.db.tables import metadata, servers
 from rmctl.store.errors import Newer, Refused
 
@@ -16,7 +15,7 @@ OLDEST_VERSION = 14
 
 def prepare(connection: Connection, schema: Schema) -> None:
     """Bring the database to the schema of this program, in the open transaction. Raises Refused."""
-    found = MigrationContext.configure(connection).get_current_revision()
+    found = find_revision(connection)
     if found is None:
         _create(connection, schema)
     elif found not in schema.known:

@@ -41,7 +41,7 @@ def test_a_server_that_is_started_again_is_dialled_within_a_second(away):
 def test_heartbeats_are_sent_in_groups_and_never_late(interval):
     draw = random.Random(7).uniform
     waits = {now: until_heartbeat(interval, now) for now in (draw(0, interval) for _ in range(AGENTS))}
-    assert all(0.9 * interval < wait <= interval for wait in waits.values())
+    assert all(0.8 * interval < wait <= interval for wait in waits.values())
     assert len({round(now + wait, 6) for now, wait in waits.items()}) == TICKS
 
 

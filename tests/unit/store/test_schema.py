@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from alembic.script import ScriptDirectory
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
@@ -449,3 +450,16 @@ def test_earlier_specs_of_a_released_store_are_kept(tmp_path: Path) -> None:
         web = resources.get(tx, Ref("job", "hello.primary.web", "default"))
         claims = [claim.node for claim in ledger.list_allocations(tx) if claim.owner == web.ref]
         assert (web.status.move.phase, sorted(claims)) == ("preparing", ["box", "shelf"])
+
+
+def test_the_files_of_migrations_are_named_for_their_revisions() -> None:
+    scripts, schema = ScriptDirectory(ROOT / "migrations"), Schema()
+    assert (schema.known, schema.head) == (
+        {one.revision for one in scripts.walk_revisions()},
+        scripts.get_current_head(),
+    )
+
+
+def test_a_server_with_nothing_to_migrate_does_not_import_alembic(tmp_path: Path) -> None:
+    code = f"{OPEN}import rmctl.cli.server.composition\nprint('alembic' in sys.modules)"
+    assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["True", "False"]
