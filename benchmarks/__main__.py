@@ -23,6 +23,7 @@ SUITES = (
     "pages",
     "start",
     "lost",
+    "backlog",
     "agents",
     "one_thread",
     "whole",

@@ -40,7 +40,8 @@ LOOK_SECONDS = 0.02
 SETTLE_SECONDS = 1.0
 JOB_CHANGES = """
     SELECT revision, uid, json_extract(document, '$.status.node'), json_extract(document, '$.status.phase')
-    FROM changes WHERE revision > ? AND kind = 'job' ORDER BY revision
+    FROM changes WHERE revision > ? AND kind = 'job'
+    AND json_extract(document, '$.metadata.deletionTimestamp') IS NULL ORDER BY revision
 """
 
 
@@ -84,8 +85,7 @@ class Served:
 
     async def burst(self, jobs: int, in_bundle: int = 1) -> Burst:
         """Apply bundles with so many jobs in all, and wait until they run."""
-        entries = (a_job_entry(f"j{number}", requirements={"requiredCapacity": SHARE}) for number in range(in_bundle))
-        spec = a_bundle(*entries, pool="default")
+        spec = _bundle(in_bundle)
         items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(0, jobs, in_bundle)]
         self.jobs += jobs
         revision = self._value("SELECT max(revision) FROM changes")
@@ -100,6 +100,27 @@ class Served:
         each = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
         await self.settle()
         return Burst(jobs / (placed - began), jobs / (running - began), *each, first_ran - began)
+
+    async def add_backlog(self, jobs: int, first: int = 0) -> None:
+        """Apply bundles for which the nodes have no room."""
+        await self.apply([document("bundle", f"waiting{first + number}", _bundle(1)) for number in range(jobs)])
+        await self.settle()
+
+    async def rmctl(self, *words: str) -> None:
+        ran = await asyncio.to_thread(self._fleet.rmctl, *words)
+        assert ran.code == 0, ran.err
+
+    async def make_room(self, jobs: int, *words: str) -> tuple[float, float]:
+        """Run a command that makes room for so many waiting jobs.
+
+        Returns the seconds until they run, and the server's processor time for each.
+        """
+        revision = self._value("SELECT max(revision) FROM changes")
+        began, busy = time.time(), self._busy_seconds()
+        async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.rmctl(*words))
+            _, _, running = await self._follow(revision, jobs)
+        return running - began, (self._busy_seconds() - busy) / jobs
 
     async def idle(self, seconds: float) -> float:
         """The share of a core that the server uses during this time."""
@@ -192,6 +213,11 @@ async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jo
             async with workers.running():
                 await server.settle()
                 yield server
+
+
+def _bundle(jobs: int) -> Document:
+    entries = (a_job_entry(f"j{number}", requirements={"requiredCapacity": SHARE}) for number in range(jobs))
+    return a_bundle(*entries, pool="default")
 
 
 async def _start_server(fleet: Fleet) -> int:

@@ -254,6 +254,18 @@ def count_bulk_with(tx: Tx, ref: Ref) -> int:
     return int(tx.execute(select(func.count()).where(table.c.lane == BULK)).scalar_one())
 
 
+def any_in_bulk(tx: Tx, project: str | None) -> bool:
+    """Whether a bundle of a large apply waits, in a project or in any."""
+    within = () if project is None else (table.c.project == project,)
+    return tx.execute(select(table.c.name).where(table.c.lane == BULK, *within).limit(1)).first() is not None
+
+
+def is_due_by(tx: Tx, ref: Ref, at: float) -> bool:
+    write_wakes(tx)
+    row = tx.lookup(_row, _key_values(ref), ref).first()
+    return row is not None and row.available_at <= at
+
+
 def take(tx: Tx, due: Due, *, token: Callable[[], str], backoff: Backoff) -> Claim | None:
     """Take a key to reconcile it within this transaction, without a lease. None if it is not due any more."""
     ref, row = Ref(due.kind, due.name, due.project), cast("Any", due)

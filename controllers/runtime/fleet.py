@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -11,6 +12,7 @@ from typing import Any
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.controllers.runtime.problems import Problems
+from rmctl.controllers.runtime.waiting_line import Waiting, WaitingLine
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.placement.filters import DEDICATED, accepts_some_tenant
 from rmctl.placement.services import Service
@@ -43,8 +45,6 @@ FOLLOWED = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
 )
 """The notes that change the view."""
-Waiting = Job | Reservation
-"""A resource that waits for a place."""
 
 
 class Fleet:
@@ -78,7 +78,7 @@ class Fleet:
         """By pool, the tier of nodes without one."""
         self._revision = 0
         self._placements = 0
-        self._waiting: dict[str, dict[str, Waiting]] = {}
+        self._waiting: dict[str, WaitingLine] = defaultdict(WaitingLine)
         self._services: dict[str, tuple[NodeServiceSpec, Needs]] = {}
         """By name, the node services whose pass has found out what they need."""
         self._preempting: dict[str, Reservation] = {}
@@ -128,15 +128,9 @@ class Fleet:
         """The state of the view for a replay: the newest revision and placement entry that it shows."""
         return {"revision": self._revision, "placements": self._placements}
 
-    def waiting(self, pool: str) -> tuple[Waiting, ...]:
-        """Jobs and reservations that wait for a place, by priority, then age.
-
-        Reservations that preempt others come first, or else their victims would take the room only to lose it again.
-        """
-        return tuple(sorted(self._waiting.get(pool, {}).values(), key=_turn))
-
-    def count_waiting_jobs(self, pool: str) -> int:
-        return sum(isinstance(one, Job) for one in self._waiting.get(pool, {}).values())
+    def waiting(self, pool: str) -> WaitingLine:
+        """Jobs and reservations that wait for a place, by priority, then age."""
+        return self._waiting.get(pool) or WaitingLine()
 
     def scratch(self) -> FleetView:
         """A copy of the view as it is now."""
@@ -145,7 +139,7 @@ class Fleet:
 
     def line(self, pool: str) -> tuple[Reservation, ...]:
         """Reservations of the pool that wait, the oldest first."""
-        found = [one for one in self._waiting.get(pool, {}).values() if isinstance(one, Reservation)]
+        found = [one for one in self.waiting(pool) if isinstance(one, Reservation)]
         return tuple(
             sorted(found, key=lambda one: (one.status.waiting_since or one.created_at, one.created_at, one.uid))
         )
@@ -258,10 +252,10 @@ class Fleet:
 
     def _job(self, job: Waiting) -> None:
         for waiting in self._waiting.values():
-            waiting.pop(job.uid, None)
+            waiting.drop(job.uid)
         placed = job.status.node if isinstance(job, Job) else job.status.allocations
         if job.status.phase == "pending" and not job.deleting and not placed:
-            self._waiting.setdefault(job.spec.pool, {})[job.uid] = job
+            self._waiting[job.spec.pool].put(job)
         if isinstance(job, Reservation):
             self._preempting.pop(job.uid, None)
             if job.status.victims and not job.awaits_jobs and not job.deleting:
@@ -287,7 +281,7 @@ class Fleet:
             case NodeService() if gone.name in self._services:
                 self._service(gone)
             case Job() | Reservation():
-                self._waiting.get(gone.spec.pool, {}).pop(gone.uid, None)
+                self.waiting(gone.spec.pool).drop(gone.uid)
                 self._preempting.pop(gone.uid, None)
                 self.touched.add(("pool", gone.spec.pool))
             case _:
@@ -343,13 +337,6 @@ def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:
         spec.selects,
         partial(owner_on, name),
     )
-
-
-def _turn(waiting: Waiting) -> tuple[bool, int, float]:
-    since = waiting.status.waiting_since or waiting.created_at
-    if isinstance(waiting, Reservation):
-        return not waiting.spec.preempts, 0, since
-    return True, -waiting.spec.priority, since
 
 
 def claim_of(allocation: Allocation) -> Claim:

@@ -151,6 +151,7 @@ class Passes:
                     if self._environment.monotonic() - began > SLOW_SECONDS:
                         left = 0
                         break
+                self._waker.advance(tx)
             bulk = queue.next_due(tx, queue.BULK)
             self._in_bulk = bulk is not None and bulk <= tx.now
             self._waker.run(tx, busy=self._in_bulk)
@@ -202,7 +203,8 @@ class Passes:
         """Until the next pass is due. Zero or less if one is."""
         now = self._environment.monotonic()
         due = 0.0 if self._fleet.gained else self._next_due - self._environment.now()
-        return max(min(due, self._waker.gauges_at - now, self._poll_at - now), self._rests_until - now)
+        timer = min(self._waker.gauges_at, self._waker.widens_at, self._poll_at)
+        return max(min(due, timer - now), self._rests_until - now)
 
     def _run(self, tx: Tx, claim: Claim) -> None:
         self.ran += 1

@@ -92,7 +92,7 @@ class SnapshotReader:
         return self._nodes().silence_around(node, self.now)
 
     def waiting_jobs(self, pool: str) -> int:
-        return self._fleet.count_waiting_jobs(pool)
+        return self._fleet.waiting(pool).job_count
 
     def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         return self._fleet.unheard_nodes(pool)

@@ -3,21 +3,86 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Container
 
-from rmctl.controllers.runtime.fleet import Fleet, Waiting
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.waiting_line import Turn, WaitingLine
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 
 MOST_WOKEN = 64
-"""At most so many pending jobs are woken by one gain of capacity; the others retry by themselves."""
+"""A gain of capacity wakes all jobs of a line up to this length, and so many at a time in a wide round."""
+FEW_WOKEN = 4
+"""A narrow round wakes so many at a time."""
+WIDE_SECONDS = 1.0
+"""A pool has a wide round at most this often. Other rounds stay narrow until then."""
+MOST_FAILED = 256
+"""A round ends once more jobs than this have found no place; the others retry by themselves."""
 APART_SECONDS = 1e-6
 GAUGE_SECONDS = 0.5
 """The figures of pools and nodes are updated at most this late."""
 BUSY_SECONDS = 4.5
 """During a large apply they wait this much longer: each update costs more, the more nodes and claims there are."""
+
+
+class Round:
+    """Goes through a long line after a gain of capacity: each woken job that leaves the line wakes another.
+
+    A wide round goes on past the jobs that found no place, to those that ask for something else.
+    """
+
+    def __init__(self, line: WaitingLine) -> None:
+        self.wide = False
+        self._left = deque(line.turns)
+        self._woken: list[Turn] = []
+        """The woken jobs that are still in the line."""
+        self._due: deque[Ref] = deque()
+        """The woken jobs that may not have had their pass yet."""
+        self._last_due = -math.inf
+
+    @property
+    def over(self) -> bool:
+        return not self._left or len(self._woken) > MOST_FAILED
+
+    def advance(self, tx: Tx, line: WaitingLine) -> None:
+        self._woken = [turn for turn in self._woken if line.find(turn.uid) is not None]
+        free = (MOST_WOKEN if self.wide else FEW_WOKEN) - len(self._woken)
+        if free > 0:
+            self._wake_next(tx, line, free)
+        elif self.wide and self._all_have_tried(tx):
+            self._wake_next(tx, line, FEW_WOKEN, skip={turn.demand for turn in self._woken})
+
+    def widen(self, tx: Tx, line: WaitingLine) -> None:
+        """Also wakes the job that has waited longest."""
+        self.wide = True
+        self.advance(tx, line)
+        oldest = line.find_oldest()
+        if oldest is not None and all(turn.uid != oldest.uid for turn in self._woken):
+            self._wake(tx, [oldest.ref])
+
+    def _all_have_tried(self, tx: Tx) -> bool:
+        while self._due and not queue.is_due_by(tx, self._due[0], self._last_due):
+            self._due.popleft()
+        return not self._due
+
+    def _wake_next(self, tx: Tx, line: WaitingLine, most: int, skip: Container[str] = ()) -> None:
+        jobs: list[Ref] = []
+        while self._left and len(jobs) < most:
+            turn = self._left.popleft()
+            if turn.demand not in skip and (job := line.find(turn.uid)) is not None:
+                self._woken.append(turn)
+                jobs.append(job.ref)
+        self._due.extend(jobs)
+        self._wake(tx, jobs)
+
+    def _wake(self, tx: Tx, jobs: list[Ref]) -> None:
+        """Like `wake`, and after the jobs that the round has woken before."""
+        for place, ref in enumerate(jobs):
+            self._last_due = max(self._last_due + APART_SECONDS, tx.now - (len(jobs) - place) * APART_SECONDS)
+            queue.enqueue(tx, ref, self._last_due)
 
 
 class Waker:
@@ -31,6 +96,10 @@ class Waker:
         self._environment = environment
         self.gauges_at = math.inf
         """When the figures are to be updated, by the monotonic clock."""
+        self.widens_at = math.inf
+        """When the next narrow round is to be widened, by the monotonic clock."""
+        self._rounds: dict[str, Round] = {}
+        self._next_wide: dict[str, float] = {}
 
     def start_timer(self) -> bool:
         """Plan an update of figures if some have changed. Returns whether it is new."""
@@ -40,8 +109,14 @@ class Waker:
         return True
 
     def run(self, tx: Tx, *, busy: bool = False) -> None:
-        gained = sorted(self._fleet.gained)
-        jobs = [ref for pool in gained for ref in jobs_to_wake(self._fleet.waiting(pool))]
+        jobs = []
+        for pool in sorted(self._fleet.gained):
+            line = self._fleet.waiting(pool)
+            if len(line) > MOST_WOKEN:
+                self._rounds[pool] = Round(line)
+            else:
+                self._rounds.pop(pool, None)
+                jobs += [one.ref for one in line]
         self._fleet.gained.clear()
         gauges: list[tuple[str, str]] = []
         if self.gauges_at + busy * BUSY_SECONDS <= self._environment.monotonic():
@@ -49,14 +124,23 @@ class Waker:
             self._fleet.touched.clear()
             self.gauges_at = math.inf
         wake(tx, jobs, gauges)
+        self.advance(tx)
 
-
-def jobs_to_wake(waiting: Sequence[Waiting]) -> list[Ref]:
-    """The first waiting jobs in their order, and always the one that has waited longest."""
-    if not waiting:
-        return []
-    oldest = min(waiting, key=lambda one: one.status.waiting_since or one.created_at)
-    return list(dict.fromkeys([*(one.ref for one in waiting[:MOST_WOKEN]), oldest.ref]))
+    def advance(self, tx: Tx) -> None:
+        """Continue the rounds under way."""
+        now, widens_at = self._environment.monotonic(), math.inf
+        for pool, round_ in list(self._rounds.items()):
+            line = self._fleet.waiting(pool)
+            if not round_.wide and self._next_wide.get(pool, now) <= now:
+                self._next_wide[pool] = now + WIDE_SECONDS
+                round_.widen(tx, line)
+            else:
+                round_.advance(tx, line)
+            if round_.over:
+                del self._rounds[pool]
+            elif not round_.wide:
+                widens_at = min(widens_at, self._next_wide[pool])
+        self.widens_at = widens_at
 
 
 def wake(tx: Tx, jobs: list[Ref], gauges: list[tuple[str, str]]) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime import waiting_line, waker
 from tests.simulation.profiles import PROFILES
 from tests.simulation.world import World
 from tests.support.sampling import share
@@ -72,3 +73,11 @@ def test_every_kind_with_a_controller_is_touched_by_the_workload() -> None:
             world.run()
             left -= world.watcher.kinds
     assert left == set()
+
+
+@pytest.mark.parametrize("seed", range(1, 1 + EACH))
+def test_the_promises_hold_if_three_waiting_jobs_are_a_long_line(monkeypatch, seed: int) -> None:
+    monkeypatch.setattr(waker, "MOST_WOKEN", 2)
+    monkeypatch.setattr(waker, "FEW_WOKEN", 1)
+    monkeypatch.setattr(waiting_line, "demand_of", lambda job: job.uid)
+    World(seed, "crowded").run()

@@ -12,7 +12,7 @@ from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts, Release
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
-from rmctl.controllers.runtime.waker import jobs_to_wake, wake
+from rmctl.controllers.runtime.waker import wake
 from rmctl.resources import conditions
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.pool import Pool
@@ -132,7 +132,7 @@ class ReservationWorld:
 
     def _wake(self) -> bool:
         """Wake what waits for capacity, as the server's waker does."""
-        woken = jobs_to_wake(self.fleet.waiting(POOL.name)) if self.fleet.gained else []
+        woken = [one.ref for one in self.fleet.waiting(POOL.name)] if self.fleet.gained else []
         self.fleet.gained.clear()
         self.store.write(partial(wake, jobs=woken, gauges=[]))
         return bool(woken)

@@ -52,6 +52,8 @@ AGENTS_SECONDS = 1.0
 """How often a job checks for agents after a start of the server."""
 RETRY_SECONDS = 30.0
 """A job without a place is planned again this often even if nothing wakes it."""
+LONG_LINE = 1000
+"""If more jobs wait in a pool, each retries less often, so that all of them cost no more than this many."""
 AFTER_RESERVATION_SECONDS = 1.0
 """Head start of the jobs that waited for the capacity of a reservation, over the job that leaves it."""
 PASSING = frozenset({"schedulable", "fits", "ports", "exclusive"})
@@ -386,10 +388,14 @@ def _not_placed(
         condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, lacking) if stuck else None,
-        next_pass=builder.now + (SPACING_SECONDS[0] if avoided_once else RETRY_SECONDS),
+        next_pass=builder.now + (SPACING_SECONDS[0] if avoided_once else retry_seconds(builder.view.waiting_jobs)),
         no_place=True,
         cite=event,
     )
+
+
+def retry_seconds(waiting_jobs: int) -> float:
+    return RETRY_SECONDS * max(1.0, waiting_jobs / LONG_LINE)
 
 
 def _jobs_to_wake(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:

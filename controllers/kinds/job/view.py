@@ -116,6 +116,8 @@ class JobView:
     """Its migrations whose drains are over: those that have not begun are not wanted any more."""
     ending: Mapping[str, float] = field(default_factory=dict)
     """Its nodes whose forced drain is over, and when it was, in unix seconds: the jobs that are left there end."""
+    waiting_jobs: int = 0
+    """How many jobs wait for a place in its pool."""
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
@@ -165,6 +167,7 @@ def observe(job: Job, reader: Reader) -> JobView:
         urgent=frozenset(name for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"),
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
         ending=_ending_nodes(draining, reader),
+        waiting_jobs=reader.waiting_jobs(job.spec.pool),
         fleet=reader.fleet(),
         scheduling=reader.scheduling(),
         unheard=frozenset() if all_unheard else unheard,

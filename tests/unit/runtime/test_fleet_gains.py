@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.waker import MOST_WOKEN, jobs_to_wake, wake
+from rmctl.controllers.runtime.waker import MOST_WOKEN, Waker, wake
 from rmctl.placement import Spare
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeStatus, SpareStatus
@@ -84,9 +84,11 @@ def test_a_gain_wakes_the_urgent_first_whoever_has_waited_longest(store: Store) 
 
     fleet = a_fleet(store)
     store.write(many)
-    told = [ref.name.rpartition(".")[2] for ref in jobs_to_wake(fleet.waiting("local"))]
-    assert told == [*(f"urgent-{number}" for number in range(MOST_WOKEN)), "patient"]
-    assert jobs_to_wake(()) == []
+    store.write(lambda tx: [queue.remove(tx, job.ref) for job in resources.list_all(tx, "job")])
+    store.write(lambda tx: ledger.release(tx, "a"))
+    store.write(Waker(fleet, Clocked()).run)
+    woken = [row.name.rpartition(".")[2] for row in store.write(queue.list_all) if row.kind == "job"]
+    assert woken == [*(f"urgent-{number}" for number in range(MOST_WOKEN)), "patient"]
 
 
 def test_who_is_woken_together_is_served_in_that_order_whatever_the_queue_held_before(store: Store) -> None:
