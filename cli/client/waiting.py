@@ -135,7 +135,11 @@ class Wait:
             return
         place = f" in project {key[1]}" if key[1] else ""
         outcome = "was deleted" if key in self.seen else f"not found{place}"
-        raise ServerRefused(404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}": {outcome}')
+        may_come = target.kind.name == JOB.name and key not in self.seen
+        hint = f"rmctl wait {target} --for=create" if may_come else ""
+        raise ServerRefused(
+            404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}": {outcome}', hint=hint
+        )
 
     def _done(self, key: tuple[str, str, str]) -> None:
         name = str(self.open.pop(key))

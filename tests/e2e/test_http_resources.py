@@ -424,3 +424,22 @@ def test_paths_are_taken_as_they_are_sent(served):
         refusal(served.client.get(f"{API}/namespaces/default/{path}"), 404)
     assert refusal(served.client.put(f"{API}/bundles"), 405)["reason"] == "MethodNotAllowed"
     assert refusal(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path"
+
+
+def test_tables_explain_bundles_that_wait_in_a_large_apply() -> None:
+    table = {"Accept": "application/json;as=Table;v=v1;g=meta.k8s.io"}
+    with serving() as served:
+        served.put_pool()
+
+        def warning(path, headers=table):
+            return served.client.get(f"{API}/{path}", headers=headers).raise_for_status().headers.get("Warning", "")
+
+        served.apply(a_document())
+        assert warning("bundles") == ""
+        served.apply(*(a_document(name=f"b{number}") for number in range(40)))
+        assert "`rmctl reconcile bundle/NAME`" in warning("bundles") == warning("namespaces/default/jobs")
+        assert warning("bundles/b39") == (
+            '299 - "bundle/b39 waits for its turn in a large apply, with 8 bundles left to begin; '
+            '`rmctl reconcile bundle/b39` lets it begin at once"'
+        )
+        assert {*map(warning, ("bundles/b0", "namespaces/other/bundles", "pools")), warning("bundles", {})} == {""}

@@ -12,6 +12,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages, summary
 from rmctl.api.http.explain import history, machines, moves, next_steps
+from rmctl.api.http.large_applies import turn_notice
 from rmctl.api.http.resources.endpoints import ROOT, ref_of
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.server_pause import RESUME, pause_notice
@@ -37,7 +38,7 @@ from rmctl.resources.records.exits import signal_name
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire
-from rmctl.store import effects, events, nodes, queue, resources
+from rmctl.store import effects, events, nodes, resources
 from rmctl.store.capacity import ledger, windows
 from rmctl.store.db.transaction import Tx
 
@@ -88,10 +89,8 @@ def why(tx: Tx, resource: Stored, explanation: Explanation | None, known: Findin
         *_open_effects(tx, resource),
         *_recent(tx, resource),
     ]
-    if left := queue.count_bulk_with(tx, resource.ref):
-        bundles = counted(left, "bundle", "bundles")
-        line = f"{resource.ref} waits for its turn in a large apply, with {bundles} left to begin."
-        steps = (f"rmctl reconcile {resource.ref}",)
+    if turn := turn_notice(tx, resource.ref):
+        line, steps = f"{turn}.", (f"rmctl reconcile {resource.ref}",)
     pause = pause_notice(tx)
     if pause:
         line, steps = f"{line.rstrip('.')}. {pause}", (RESUME, *steps)

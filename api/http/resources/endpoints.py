@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, messages, presentation, queries
 from rmctl.api.http.json_yaml import load_json
+from rmctl.api.http.large_applies import list_warnings, turn_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
@@ -67,11 +68,12 @@ class ResourceRoutes:
             tx.corrupt_rows = corrupt
             lists.check_revision(tx, revision, exact=exact)
             tiers = read_tiers(tx) if names_tiers else NO_TIERS
-            return lists.page(tx, kind, project, listing), tiers, pause_warnings(tx) if as_table else ()
+            notices = (*pause_warnings(tx), *list_warnings(tx, kind.name, project)) if as_table else ()
+            return lists.page(tx, kind, project, listing), tiers, notices
 
         corrupt: dict[Ref, None] = {}
-        page, tiers, pause = await self._threads.read(read)
-        warnings = list(pause)
+        page, tiers, notices = await self._threads.read(read)
+        warnings = list(notices)
         warnings += [f"{ref} is left out: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in corrupt]
         metadata: Document = {"resourceVersion": str(page.revision)}
         if page.token:
@@ -95,12 +97,17 @@ class ResourceRoutes:
             case "DELETE":
                 return await self._delete(request, ref)
             case _:
-                queries.revision(request.query_params)
-                as_table = tables.accepts_table(request.headers.get("accept", ""))
-                found, warnings = await self._threads.read(
-                    lambda tx: (show(tx, resources.get(tx, ref)), pause_warnings(tx) if as_table else ())
-                )
-                return await self._respond(request, found, warnings=warnings)
+                return await self._get(request, ref)
+
+    async def _get(self, request: Request, ref: Ref) -> Response:
+        queries.revision(request.query_params)
+        as_table = tables.accepts_table(request.headers.get("accept", ""))
+
+        def read(tx: Tx) -> tuple[Document, Warnings]:
+            return show(tx, resources.get(tx, ref)), (*pause_warnings(tx), *turn_warnings(tx, ref)) if as_table else ()
+
+        found, warnings = await self._threads.read(read)
+        return await self._respond(request, found, warnings=warnings)
 
     async def _create(self, request: Request, kind: Kind, project: str | None) -> Response:
         options = write_options(request)

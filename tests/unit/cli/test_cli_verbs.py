@@ -405,7 +405,10 @@ def test_other_conditions_values_and_the_end_can_be_waited_for(api: FakeApi, rmc
     gone = rmctl("wait", "job/gone/primary/web")
     assert (gone.code, gone.err) == (
         3,
-        'rmctl: error: (NotFound) job "gone/primary/web": not found in project default\n',
+        (
+            'rmctl: error: (NotFound) job "gone/primary/web": not found in project default\n'
+            "hint: rmctl wait job/gone/primary/web --for=create\n"
+        ),
     )
 
 
