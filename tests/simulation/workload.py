@@ -48,6 +48,8 @@ class Client:
         self._last = ""
         self._movers = Movers(world, self._write)
         self.acknowledged: dict[str, str | None] = {}
+        self._overwritten: set[str] = set()
+        """Bundles whose last write is a request that had timed out."""
         self.given_up: set[str] = set()
         """Nodes that a person has given up."""
 
@@ -150,9 +152,23 @@ class Client:
                 return None
             return canonical(document)
 
+        self._write_bundle(name, apply)
+
+    def _write_bundle(self, name: str, work: Callable[[Tx], str | None]) -> None:
+        """A server that hangs may store a request after its timeout, and so after later ones to other servers."""
+        answer: Any = None
+
+        def write(tx: Tx) -> str | None:
+            if answer is LOST:
+                self._overwritten.add(name)
+                self.acknowledged.pop(name, None)
+            else:
+                self._overwritten.discard(name)
+            return work(tx)
+
         self.acknowledged.pop(name, None)
-        answer = self._write(apply)
-        if answer is not LOST and not isinstance(answer, Exception):
+        answer = self._write(write)
+        if answer is not LOST and not isinstance(answer, Exception) and name not in self._overwritten:
             self.acknowledged[name] = answer
 
     def _bundle(self) -> Document:
@@ -238,10 +254,7 @@ class Client:
             document = {**found.document, "restartedAt": rfc3339(tx.now)}
             return canonical(resources.replace(tx, found, document=document).document)
 
-        self.acknowledged.pop(ref.name, None)
-        answer = self._write(restart)
-        if answer is not LOST and not isinstance(answer, Exception):
-            self.acknowledged[ref.name] = answer
+        self._write_bundle(ref.name, restart)
 
     def _cordon(self) -> None:
         ref = Ref("node", self._random.choice(self._world.nodes).name)
