@@ -18,9 +18,9 @@ MOST_WOKEN = 64
 FEW_WOKEN = 4
 """A narrow round wakes so many at a time."""
 WIDE_SECONDS = 1.0
-"""A pool has a wide round at most this often. Other rounds stay narrow until then."""
-MOST_FAILED = 256
-"""A round ends once more jobs than this have found no place; the others retry by themselves."""
+"""A pool has a wide round at most this often, and one after its last narrow round."""
+MOST_FAILED, FEW_FAILED = 256, 16
+"""A wide round and a narrow one end once more jobs than this have found no place."""
 APART_SECONDS = 1e-6
 GAUGE_SECONDS = 0.5
 """The figures of pools and nodes are updated at most this late."""
@@ -31,11 +31,12 @@ BUSY_SECONDS = 4.5
 class Round:
     """Goes through a long line after a gain of capacity: each woken job that leaves the line wakes another.
 
-    A wide round goes on past the jobs that found no place, to those that ask for something else.
+    It goes on past the jobs that found no place, to those that ask for something else. A wide round ends with the job
+    that has waited longest.
     """
 
-    def __init__(self, line: WaitingLine) -> None:
-        self.wide = False
+    def __init__(self, line: WaitingLine, *, wide: bool) -> None:
+        self._wide = wide
         self._left = deque(line.turns)
         self._woken: list[Turn] = []
         """The woken jobs that are still in the line."""
@@ -43,25 +44,20 @@ class Round:
         """The woken jobs that may not have had their pass yet."""
         self._last_due = -math.inf
 
-    @property
-    def over(self) -> bool:
-        return not self._left or len(self._woken) > MOST_FAILED
-
-    def advance(self, tx: Tx, line: WaitingLine) -> None:
+    def advance(self, tx: Tx, line: WaitingLine) -> bool:
+        """Wake the next jobs. Returns whether the round goes on."""
         self._woken = [turn for turn in self._woken if line.find(turn.uid) is not None]
-        free = (MOST_WOKEN if self.wide else FEW_WOKEN) - len(self._woken)
+        free = (MOST_WOKEN if self._wide else FEW_WOKEN) - len(self._woken)
         if free > 0:
             self._wake_next(tx, line, free)
-        elif self.wide and self._all_have_tried(tx):
+        elif self._all_have_tried(tx):
             self._wake_next(tx, line, FEW_WOKEN, skip={turn.demand for turn in self._woken})
-
-    def widen(self, tx: Tx, line: WaitingLine) -> None:
-        """Also wakes the job that has waited longest."""
-        self.wide = True
-        self.advance(tx, line)
-        oldest = line.find_oldest()
+        if self._left and len(self._woken) <= (MOST_FAILED if self._wide else FEW_FAILED):
+            return True
+        oldest = line.find_oldest() if self._wide else None
         if oldest is not None and all(turn.uid != oldest.uid for turn in self._woken):
             self._wake(tx, [oldest.ref])
+        return False
 
     def _all_have_tried(self, tx: Tx) -> bool:
         while self._due and not queue.is_due_by(tx, self._due[0], self._last_due):
@@ -97,8 +93,10 @@ class Waker:
         self.gauges_at = math.inf
         """When the figures are to be updated, by the monotonic clock."""
         self.widens_at = math.inf
-        """When the next narrow round is to be widened, by the monotonic clock."""
+        """When the next wide round that is owed begins, by the monotonic clock."""
         self._rounds: dict[str, Round] = {}
+        self._owed: set[str] = set()
+        """Pools whose last round was narrow."""
         self._next_wide: dict[str, float] = {}
 
     def start_timer(self) -> bool:
@@ -109,14 +107,19 @@ class Waker:
         return True
 
     def run(self, tx: Tx, *, busy: bool = False) -> None:
-        jobs = []
-        for pool in sorted(self._fleet.gained):
+        now, jobs = self._environment.monotonic(), []
+        for pool in sorted(self._fleet.gained.union(pool for pool in self._owed if self._next_wide[pool] <= now)):
             line = self._fleet.waiting(pool)
-            if len(line) > MOST_WOKEN:
-                self._rounds[pool] = Round(line)
-            else:
+            self._owed.discard(pool)
+            if len(line) <= MOST_WOKEN:
                 self._rounds.pop(pool, None)
                 jobs += [one.ref for one in line]
+            elif self._next_wide.get(pool, now) <= now:
+                self._rounds[pool], self._next_wide[pool] = Round(line, wide=True), now + WIDE_SECONDS
+            else:
+                self._rounds[pool] = Round(line, wide=False)
+                self._owed.add(pool)
+        self.widens_at = min((self._next_wide[pool] for pool in self._owed), default=math.inf)
         self._fleet.gained.clear()
         gauges: list[tuple[str, str]] = []
         if self.gauges_at + busy * BUSY_SECONDS <= self._environment.monotonic():
@@ -128,19 +131,7 @@ class Waker:
 
     def advance(self, tx: Tx) -> None:
         """Continue the rounds under way."""
-        now, widens_at = self._environment.monotonic(), math.inf
-        for pool, round_ in list(self._rounds.items()):
-            line = self._fleet.waiting(pool)
-            if not round_.wide and self._next_wide.get(pool, now) <= now:
-                self._next_wide[pool] = now + WIDE_SECONDS
-                round_.widen(tx, line)
-            else:
-                round_.advance(tx, line)
-            if round_.over:
-                del self._rounds[pool]
-            elif not round_.wide:
-                widens_at = min(widens_at, self._next_wide[pool])
-        self.widens_at = widens_at
+        self._rounds = {pool: one for pool, one in self._rounds.items() if one.advance(tx, self._fleet.waiting(pool))}
 
 
 def wake(tx: Tx, jobs: list[Ref], gauges: list[tuple[str, str]]) -> None:

@@ -77,7 +77,19 @@ def test_frequent_gains_cost_few_plans(pool):
     assert pool.placed() == list(range(JOBS - 12, JOBS))
 
 
-def test_jobs_that_fit_nowhere_delay_others_for_a_second_at_most(pool):
+@pytest.mark.parametrize("too_large", [FEW_WOKEN + 1, MOST_WOKEN + 11])
+def test_priority_holds_behind_jobs_that_fit_nowhere(pool, too_large):
+    """The job that has waited longest is the least important one."""
+    pool.add([0])
+    pool.add(range(1, 100))
+    pool.add(range(500, 500 + too_large), vcpu=ROOM + 1)
+    for _ in range(3):
+        pool.free(1)
+    assert pool.placed() == [97, 98, 99]
+
+
+def test_a_job_that_a_narrow_round_skips_waits_for_a_second_at_most(pool, monkeypatch):
+    monkeypatch.setattr(waiting_line, "demand_of", lambda _job: "alike")
     pool.add(range(JOBS))
     pool.add(range(900, 900 + FEW_WOKEN), vcpu=ROOM + 1)
     pool.free(1)
@@ -101,7 +113,7 @@ def test_a_round_gives_up_on_a_line_of_different_jobs(pool, monkeypatch):
     assert pool.count_failed_plans(1, steps=80) == MOST_FAILED + FEW_WOKEN
 
 
-def test_in_a_short_line_they_delay_nobody(pool):
+def test_in_a_short_line_jobs_that_fit_nowhere_delay_nobody(pool):
     pool.add(range(2))
     pool.add(range(2, MOST_WOKEN), vcpu=ROOM + 1)
     pool.free(1)

@@ -76,6 +76,12 @@ def test_a_gain_wakes_the_urgent_first_whoever_has_waited_longest(store: Store) 
         job = resources.create(tx, ref, document)
         resources.replace_status(tx, job, JobStatus(phase="pending", waiting_since=since))
 
+    def take_all(tx):
+        refs = [Ref("job", row.name, row.project) for row in queue.list_all(tx) if row.kind == "job"]
+        for ref in refs:
+            queue.remove(tx, ref)
+        return [ref.name.rpartition(".")[2] for ref in refs]
+
     def many(tx):
         wait_(tx, "patient", 1.0)
         for number in range(MOST_WOKEN):
@@ -84,10 +90,12 @@ def test_a_gain_wakes_the_urgent_first_whoever_has_waited_longest(store: Store) 
 
     fleet = a_fleet(store)
     store.write(many)
-    store.write(lambda tx: [queue.remove(tx, job.ref) for job in resources.list_all(tx, "job")])
+    store.write(take_all)
     store.write(lambda tx: ledger.release(tx, "a"))
-    store.write(Waker(fleet, Clocked()).run)
-    woken = [row.name.rpartition(".")[2] for row in store.write(queue.list_all) if row.kind == "job"]
+    waker, woken = Waker(fleet, Clocked()), []
+    for _ in range(3):
+        store.write(waker.run)
+        woken += store.write(take_all)
     assert woken == [*(f"urgent-{number}" for number in range(MOST_WOKEN)), "patient"]
 
 
