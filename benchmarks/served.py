@@ -80,8 +80,7 @@ class Served:
     async def apply(self, items: list[Document]) -> None:
         for first in range(0, len(items), MAX_DOCUMENTS):
             manifest = json.dumps({"kind": "List", "items": items[first : first + MAX_DOCUMENTS]})
-            ran = await asyncio.to_thread(self._fleet.rmctl, "apply", "-f", "-", stdin=manifest)
-            assert ran.code == 0, ran.err
+            await self.rmctl("apply", "-f", "-", stdin=manifest)
 
     async def burst(self, jobs: int, in_bundle: int = 1) -> Burst:
         """Apply bundles with so many jobs in all, and wait until they run."""
@@ -106,8 +105,8 @@ class Served:
         await self.apply([document("bundle", f"waiting{first + number}", _bundle(1)) for number in range(jobs)])
         await self.settle()
 
-    async def rmctl(self, *words: str) -> None:
-        ran = await asyncio.to_thread(self._fleet.rmctl, *words)
+    async def rmctl(self, *words: str, stdin: str = "") -> None:
+        ran = await asyncio.to_thread(self._fleet.rmctl, *words, stdin=stdin)
         assert ran.code == 0, ran.err
 
     async def make_room(self, jobs: int, *words: str) -> tuple[float, float]:

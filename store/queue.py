@@ -256,6 +256,8 @@ def count_bulk_with(tx: Tx, ref: Ref) -> int:
 
 def any_in_bulk(tx: Tx, project: str | None) -> bool:
     """Whether a bundle of a large apply waits, in a project or in any."""
+    if next_due(tx, BULK) is None:  # the usual case, and a prepared statement
+        return False
     within = () if project is None else (table.c.project == project,)
     return tx.execute(select(table.c.name).where(table.c.lane == BULK, *within).limit(1)).first() is not None
 

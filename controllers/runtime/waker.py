@@ -56,7 +56,7 @@ class Round:
             return True
         oldest = line.find_oldest() if self._wide else None
         if oldest is not None and all(turn.uid != oldest.uid for turn in self._woken):
-            self._wake(tx, [oldest.ref])
+            _wake_in_order(tx, [oldest.ref], self._last_due)
         return False
 
     def _all_have_tried(self, tx: Tx) -> bool:
@@ -72,13 +72,7 @@ class Round:
                 self._woken.append(turn)
                 jobs.append(job.ref)
         self._due.extend(jobs)
-        self._wake(tx, jobs)
-
-    def _wake(self, tx: Tx, jobs: list[Ref]) -> None:
-        """Like `wake`, and after the jobs that the round has woken before."""
-        for place, ref in enumerate(jobs):
-            self._last_due = max(self._last_due + APART_SECONDS, tx.now - (len(jobs) - place) * APART_SECONDS)
-            queue.enqueue(tx, ref, self._last_due)
+        self._last_due = _wake_in_order(tx, jobs, self._last_due)
 
 
 class Waker:
@@ -122,7 +116,7 @@ class Waker:
         self.widens_at = min((self._next_wide[pool] for pool in self._owed), default=math.inf)
         self._fleet.gained.clear()
         gauges: list[tuple[str, str]] = []
-        if self.gauges_at + busy * BUSY_SECONDS <= self._environment.monotonic():
+        if self.gauges_at + busy * BUSY_SECONDS <= now:
             gauges = sorted(self._fleet.touched)
             self._fleet.touched.clear()
             self.gauges_at = math.inf
@@ -134,10 +128,19 @@ class Waker:
         self._rounds = {pool: one for pool, one in self._rounds.items() if one.advance(tx, self._fleet.waiting(pool))}
 
 
-def wake(tx: Tx, jobs: list[Ref], gauges: list[tuple[str, str]]) -> None:
-    """Each job is due a little before the next one, since the queue hands out keys by the instant they are due."""
+def _wake_in_order(tx: Tx, jobs: list[Ref], after: float = -math.inf) -> float:
+    """Each job is due a little before the next one, since the queue hands out keys by the instant they are due.
+
+    Returns when the last one is due.
+    """
     for place, ref in enumerate(jobs):
-        queue.enqueue(tx, ref, tx.now - (len(jobs) - place) * APART_SECONDS)
+        after = max(after + APART_SECONDS, tx.now - (len(jobs) - place) * APART_SECONDS)
+        queue.enqueue(tx, ref, after)
+    return after
+
+
+def wake(tx: Tx, jobs: list[Ref], gauges: list[tuple[str, str]]) -> None:
+    _wake_in_order(tx, jobs)
     for kind, name in gauges:
         ref = Ref(kind, name)
         if resources.contains(tx, ref):

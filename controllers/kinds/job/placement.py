@@ -53,7 +53,7 @@ AGENTS_SECONDS = 1.0
 RETRY_SECONDS = 30.0
 """A job without a place is planned again this often even if nothing wakes it."""
 LONG_LINE = 1000
-"""If more jobs wait in a pool, each retries less often, so that all of them cost no more than this many."""
+"""If more jobs wait in a pool, each retries less often, so that together they retry as often as this many."""
 AFTER_RESERVATION_SECONDS = 1.0
 """Head start of the jobs that waited for the capacity of a reservation, over the job that leaves it."""
 PASSING = frozenset({"schedulable", "fits", "ports", "exclusive"})

@@ -10,7 +10,7 @@ from benchmarks.one_thread import OneThread
 from rmctl.controllers.kinds.job import placement
 from rmctl.controllers.runtime import waiting_line
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
-from rmctl.controllers.runtime.waker import FEW_WOKEN, MOST_FAILED, MOST_WOKEN, WIDE_SECONDS
+from rmctl.controllers.runtime.waker import FEW_FAILED, FEW_WOKEN, MOST_FAILED, MOST_WOKEN, WIDE_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue, resources
@@ -111,6 +111,7 @@ def test_a_round_gives_up_on_a_line_of_different_jobs(pool, monkeypatch):
     monkeypatch.setattr(waiting_line, "demand_of", lambda job: job.uid)
     pool.add(range(MOST_FAILED + 20))
     assert pool.count_failed_plans(1, steps=80) == MOST_FAILED + FEW_WOKEN
+    assert pool.count_failed_plans(1) == FEW_FAILED + FEW_WOKEN
 
 
 def test_in_a_short_line_jobs_that_fit_nowhere_delay_nobody(pool):
