@@ -32,18 +32,18 @@ SUITES = (
 
 def main(words: list[str]) -> int:
     """Run the named suites, by default all. A suite may have an amount: `size=1000000`."""
-    suites = [word.replace("B16", "postgres").partition("=") for word in words or SUITES]
+    suites = [word.partition("=") for word in words or SUITES]
     unknown = sorted({name for name, _, _ in suites} - set(SUITES))
     if unknown:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES)}", file=sys.stderr)
         return 2
     configure_like_server()
-    print(f"{'what':<24}{'measured':<60}{'goal':<40}holds")
+    print(f"{'what':<30}{'measured':<60}{'goal':<40}holds")
     for name, _, amount in suites:
         measure = importlib.import_module(f"benchmarks.{name}").measure
         for figure in measure(int(amount)) if amount else measure():
             holds = {True: "yes", False: "no", None: "-"}[figure.ok]
-            print(f"{figure.name:<24}{figure.figure:<60}{figure.goal:<40}{holds}", flush=True)
+            print(f"{figure.name:<30}{figure.figure:<60}{figure.goal:<40}{holds}", flush=True)
     return 0
 
 

@@ -1,4 +1,4 @@
-"""B11: many agents at one server: memory, CPU time, rate of heartbeats, and reconnecting after a restart.
+"""Many agents at one server: memory, CPU time, rate of heartbeats, and reconnecting after a restart.
 
 `RM_BENCH_AGENTS` is the number of agents, 1,000 by default.
 """
@@ -124,17 +124,20 @@ async def _figures(folder: Path, names: list[str]) -> list[Figure]:
     echo_each, echo_idle = await _idle_echo(folder, len(names))
     share = _fullest_second(fakes.arrivals)
     return [
-        Figure("B11 memory", f"{each / 1000:.0f} KB each of {len(names)} agents", "≤ 60 KB", each <= 60_000),
-        Figure("B11 idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
-        Figure("B11 idle echo", f"{echo_each / 1000:.0f} KB each, {echo_idle:.1%} of a core", "", None),
+        Figure("agents: memory", f"{each / 1000:.0f} KB each of {len(names)} agents", "≤ 60 KB", each <= 60_000),
+        Figure("agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
+        Figure("agents: idle echo", f"{echo_each / 1000:.0f} KB each, {echo_idle:.1%} of a core", "", None),
         Figure(
-            "B11 heartbeats", f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)", "≥ 0.5 × echo", ratio >= 0.5
+            "agents: heartbeats",
+            f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)",
+            "≥ 0.5 × echo",
+            ratio >= 0.5,
         ),
-        Figure("B11 first", f"all connected in {first:.1f} s", "", None),
-        Figure("B11 back", f"all reconnected in {back:.1f} s after {AWAY_SECONDS:.0f} s", "≤ 10 s", back <= 10),
-        Figure("S17 spread", f"{share:.0%} in the fullest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
-        Figure("S17 get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
-        Figure("S17 lost", f"{lost} nodes", "0", lost == 0),
+        Figure("agents: first", f"all connected in {first:.1f} s", "", None),
+        Figure("agents: back", f"all reconnected in {back:.1f} s after {AWAY_SECONDS:.0f} s", "≤ 10 s", back <= 10),
+        Figure("reconnect: spread", f"{share:.0%} in the fullest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
+        Figure("reconnect: get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
+        Figure("reconnect: lost", f"{lost} nodes", "0", lost == 0),
     ]
 
 

@@ -1,4 +1,4 @@
-"""B12: the run time of rmctl commands, compared with starting Python and importing the same libraries."""
+"""The run time of rmctl commands, compared with starting Python and importing the same libraries."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ def _figures(fleet: Fleet) -> list[Figure]:
         )
     )
     return [
-        _figure("B12 get pools", pools, floor, "≤ 1.25 × its imports", 1.25),
-        _figure("B12 get resources", everything, floor, "≤ 1.25 × its imports", 1.25),
-        _figure("B12 --version", version, typer, "≤ 1.1 × import typer", 1.1),
+        _figure("client: get pools", pools, floor, "≤ 1.25 × its imports", 1.25),
+        _figure("client: get resources", everything, floor, "≤ 1.25 × its imports", 1.25),
+        _figure("client: --version", version, typer, "≤ 1.1 × import typer", 1.1),
     ]
 
 

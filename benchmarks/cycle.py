@@ -1,4 +1,4 @@
-"""B3 and B6: reconcile cycles from wake to settle, compared with single commits and with DBOS."""
+"""Reconcile cycles from wake to settle, compared with single commits and with DBOS."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def _against_commits(flight: int, share: float, most: float | None) -> tuple[Fig
     ok = rate / ceiling >= share and (most is None or commits <= most)
     goal = f"≥ {share} × one commit" + (f", ≤ {most} commits a key" if most else "")
     text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits a key"
-    return Figure(f"B3 {flight} in flight", text, goal, ok), rate
+    return Figure(f"cycle: {flight} in flight", text, goal, ok), rate
 
 
 def _against_floor() -> Figure:
@@ -135,7 +135,7 @@ def _against_floor() -> Figure:
         cycles = Cycles(Path(folder), 100, KEYS * ROUNDS)
         floor = floor_of(cycles.store, cycles.run, KEYS, ROUNDS)
         cycles.stop()
-    return describe_floor("B3", floor)
+    return describe_floor("cycle", floor)
 
 
 def _against_dbos() -> Figure:
@@ -148,7 +148,7 @@ def _against_dbos() -> Figure:
             (ours,) = interleaved(3, cycles.run)
             theirs, figure = None, f"{ours:.0f}/s; DBOS {DBOS_FLOOR}: {dbos}"
         cycles.stop()
-    return Figure("B6 against DBOS", figure, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
+    return Figure("cycle: against DBOS", figure, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
 
 
 def _ref(number: int) -> Ref:

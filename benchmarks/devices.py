@@ -1,4 +1,4 @@
-"""B9: GPU placement on 10,000 nodes with eight GPUs each, compared with the full plan."""
+"""GPU placement on 10,000 nodes with eight GPUs each, compared with the full plan."""
 
 from __future__ import annotations
 
@@ -112,17 +112,17 @@ def measure() -> list[Figure]:
     wrong += (not same) + (not windows_right)
     return [
         Figure(
-            "B9 placed", f"{placed * 1e6:.0f} µs, full plan {median(slow) * 1e3:.0f} ms", "≤ 150 µs", placed <= 150e-6
+            "gpu: placed", f"{placed * 1e6:.0f} µs, full plan {median(slow) * 1e3:.0f} ms", "≤ 150 µs", placed <= 150e-6
         ),
-        Figure("B9 nowhere, reasons", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
+        Figure("gpu: nowhere, reasons", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
         Figure(
-            "B9 any future window",
+            "gpu: any future window",
             f"{window * 1e6:.0f} µs, the slowest tenth from {slowest * 1e6:.0f}",
             "≤ 1000 µs",
             window <= 1e-3,
         ),
-        Figure("B9 no such window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
-        Figure("B9 same answer", f"{JUDGED + 2 - wrong} of {JUDGED + 2}", "all", wrong == 0),
+        Figure("gpu: no such window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
+        Figure("gpu: same answer", f"{JUDGED + 2 - wrong} of {JUDGED + 2}", "all", wrong == 0),
     ]
 
 

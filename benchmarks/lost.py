@@ -1,4 +1,4 @@
-"""B14: the time from the loss of a node until its hundred jobs run on other nodes."""
+"""The time from the loss of a node until its hundred jobs run on other nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def measure() -> Iterator[Figure]:
     took = [run_apart(_round) for _ in range(ROUNDS)]
     half, worst = median(took), max(took)
     text = f"p50 {half:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
-    yield Figure("B14 lost → elsewhere", text, f"≤ {GOAL_SECONDS:g} s", half <= GOAL_SECONDS)
+    yield Figure("lost node → elsewhere", text, f"≤ {GOAL_SECONDS:g} s", half <= GOAL_SECONDS)
 
 
 async def _round() -> float:

@@ -1,4 +1,4 @@
-"""B15: the memory of a server with 10,000 resources, 1,000 of them nodes."""
+"""The memory of a server with 10,000 resources, 1,000 of them nodes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def measure() -> Iterator[Figure]:
         Client(Address("unix", str(fleet.folder / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
         used = _resident(server.pid)
     text = f"{used:.0f} MB, {fresh:.0f} MB when it was ready"
-    yield Figure("B15 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
+    yield Figure("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
 
 
 def _nodes(tx: Tx, first: int) -> None:

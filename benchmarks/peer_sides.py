@@ -1,4 +1,4 @@
-"""The workers with huey, DBOS and procrastinate for B4, B6 and B16.
+"""The workers with huey, DBOS and procrastinate for the suites `queue`, `cycle` and `postgres`.
 
 They read amounts from stdin and answer with a line when done.
 """

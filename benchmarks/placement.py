@@ -1,4 +1,4 @@
-"""B7: placements through the index, compared with a loop over all nodes, with 10,000 and 100,000 nodes."""
+"""Placements through the index, compared with a loop over all nodes, with 10,000 and 100,000 nodes."""
 
 from __future__ import annotations
 
@@ -166,14 +166,14 @@ def measure() -> list[Figure]:
     nowhere, same = refused(10_000)
     wrong, judged = small.wrong + large.wrong + (not same), small.judged + large.judged
     return [
-        against_loop("B7 10,000 nodes", small, 100),
-        against_loop("B7 100,000 nodes", large, 1000),
-        Figure("B7 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
-        Figure("B7 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
-        Figure("B7 growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
-        Figure("B7 nowhere, reasons", f"{nowhere * 1e6:.0f} µs at 10,000", "≤ 500 µs", nowhere <= 500e-6),
-        Figure("B7 write to the view", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
-        Figure("B7 same answer", f"{judged + 1 - wrong} of {judged + 1}", "all", wrong == 0),
+        against_loop("placement: 10,000 nodes", small, 100),
+        against_loop("placement: 100,000 nodes", large, 1000),
+        Figure("placement: 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
+        Figure("placement: 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
+        Figure("placement: growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
+        Figure("placement: nowhere, reasons", f"{nowhere * 1e6:.0f} µs at 10,000", "≤ 500 µs", nowhere <= 500e-6),
+        Figure("placement: write to the view", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
+        Figure("placement: same answer", f"{judged + 1 - wrong} of {judged + 1}", "all", wrong == 0),
     ]
 
 

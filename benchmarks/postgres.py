@@ -1,4 +1,4 @@
-"""B16: the store on PostgreSQL, with one server and with three, beside SQLite, the bare driver and procrastinate."""
+"""The store on PostgreSQL, with one server and with three, beside SQLite, the bare driver and procrastinate."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def _writes(url: str, folder: Path) -> Figure:
             lambda: _callers(lambda caller, value: store.write(lambda tx: meta.put(tx, f"own{caller}", value))),
         )
     text = f"{ours / raw:.2f} × ({ours:.0f} of {raw:.0f} writes/s)"
-    return Figure(f"B16 {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
+    return Figure(f"postgres: {CALLERS} callers", text, "≥ 0.7 × the bare driver", ours / raw >= 0.7)
 
 
 def measure() -> Iterator[Figure]:
@@ -123,7 +123,7 @@ def measure() -> Iterator[Figure]:
         if isinstance(other, Peer):
             sides[f"procrastinate {other.version}"] = lambda: other.work(CYCLES)
         else:
-            yield Figure("B16 procrastinate", f"not measured: {other}", "", None)
+            yield Figure("postgres: procrastinate", f"not measured: {other}", "", None)
         rates = interleaved(ROUNDS, *sides.values())
     for name, rate in zip(sides, rates, strict=True):
-        yield Figure("B16 cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)
+        yield Figure("postgres: cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)

@@ -1,4 +1,4 @@
-"""B4 and B5: the rate of the work queue, compared with huey, and with a long backlog."""
+"""The rate of the work queue, compared with huey, and with a long backlog."""
 
 from __future__ import annotations
 
@@ -77,13 +77,13 @@ def measure() -> Iterator[Figure]:
         for callers, each, share in CALLERS:
             yield _against(huey, items, callers, each, share)
         callers, each, _ = CALLERS[-1]
-        yield describe_floor("B4", floor_of(items.store, partial(items.work, callers, each), callers * each, ROUNDS))
+        yield describe_floor("queue", floor_of(items.store, partial(items.work, callers, each), callers * each, ROUNDS))
         items.store.close()
     yield _against_backlog()
 
 
 def _against(huey: Peer | str, items: Items, callers: int, each: int, share: float) -> Figure:
-    name, goal = f"B4 {callers} caller{'s' * (callers > 1)}", f"≥ {share} × huey"
+    name, goal = f"queue: {callers} caller{'s' * (callers > 1)}", f"≥ {share} × huey"
     if isinstance(huey, str):
         (ours,) = interleaved(ROUNDS, lambda: items.work(callers, each))
         return Figure(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)
@@ -100,4 +100,4 @@ def _against_backlog() -> Figure:
         short.store.close()
         long.store.close()
     text = f"{many / few:.2f} × at {BACKLOG:,} ready ({many:.0f} of {few:.0f}/s)"
-    return Figure("B5 backlog", text, f"≥ 0.8 × the rate at {SHORT:,}", many >= 0.8 * few)
+    return Figure("queue: backlog", text, f"≥ 0.8 × the rate at {SHORT:,}", many >= 0.8 * few)

@@ -1,4 +1,4 @@
-"""B10: reading a resource or a page, and writing, in a store with very many resources of 2 KB."""
+"""Reading a resource or a page, and writing, in a store with very many resources of 2 KB."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def measure(rows: int = ROWS) -> Iterator[Figure]:
     with tempfile.TemporaryDirectory() as folder:
         many = Filled(Path(folder) / "many", rows)
         few = Filled(Path(folder) / "few", FEW)
-        label = f"B10 {rows:,}"
+        label = f"size: {rows:,}"
         yield _gets(f"{label} get", many)
         yield _pages(f"{label} page", many)
         small, large = interleaved(ROUNDS, few.updates, many.updates)

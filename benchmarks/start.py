@@ -1,4 +1,4 @@
-"""B13: the time from a request until the process of its job is forked, with a real server and agent."""
+"""The time from a request until the process of its job is forked, with a real server and agent."""
 
 from __future__ import annotations
 
@@ -77,9 +77,9 @@ def measure() -> Iterator[Figure]:
         fleet.agent("mybox", "--capacity", "4")
         starter = Starter(fleet)
         starter.start()
-        yield _figure("B13 idle", *_measure_starts(starter))
+        yield _figure("start: idle", *_measure_starts(starter))
         with _changes(fleet):
-            yield _figure(f"B13 {CHANGES_A_SECOND} changes/s", *_measure_starts(starter))
+            yield _figure(f"start: {CHANGES_A_SECOND} changes/s", *_measure_starts(starter))
 
 
 def _measure_starts(starter: Starter) -> tuple[list[float], list[float]]:

@@ -1,4 +1,4 @@
-"""B1 and B2: durable writes through the store, compared with plain sqlite3 at the same durability."""
+"""Durable writes through the store, compared with plain sqlite3 at the same durability."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def measure() -> list[Figure]:
         raw.close()
         store.close()
     return [
-        Figure("B1 one caller", f"{alone / one:.2f} × raw sqlite3 ({one:.0f}/s)", "≥ 0.70 ×", alone / one >= 0.70),
-        Figure("B2 8 callers", f"{eight / one:.2f} × raw", "≥ 2.5 ×", eight / one >= 2.5),
+        Figure("write: one caller", f"{alone / one:.2f} × raw sqlite3 ({one:.0f}/s)", "≥ 0.70 ×", alone / one >= 0.70),
+        Figure("write: 8 callers", f"{eight / one:.2f} × raw", "≥ 2.5 ×", eight / one >= 2.5),
         Figure(
-            "B2 64 callers",
+            "write: 64 callers",
             f"{many / one:.2f} × raw, p99 {p99:.1f} ms",
             "≥ 5 ×, p99 ≤ 15 ms",
             many / one >= 5 and p99 <= 15,
