@@ -22,7 +22,7 @@ class FleetView:
     """
 
     __slots__ = (
-        "_claims", "_held", "_indexes", "_nodes", "_on", "_owners", "_pool_revisions", "_pools", "revision", "services",
+        "_claims", "_held", "_indexes", "_nodes", "_on", "_owners", "_pools", "revision", "services",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -33,7 +33,6 @@ class FleetView:
         self._owners: dict[str, Mapping[str, str]] = {}
         self._held: dict[str, Mapping[str, Claim]] = {}
         """Claims of reservations by the jobs that may use them."""
-        self._pool_revisions: dict[str, int] = {}
         self._indexes: dict[str, PoolIndex] = {}
         self.revision = 0
         self.services: tuple[Service, ...] = ()
@@ -144,10 +143,6 @@ class FleetView:
         found = {name: claim for holder in holders for name, claim in self._held.get(holder, _NO_CLAIMS).items()}
         return tuple(found[name] for name in sorted(found))
 
-    def pool_revision(self, name: str) -> int:
-        """The view's revision at the last write that touched this pool; 0 if none did."""
-        return self._pool_revisions.get(name, 0)
-
     def index(self, pool: str) -> PoolIndex:
         """The index of a pool. It is created on first use and kept up to date from then on."""
         if pool not in self._indexes:
@@ -163,7 +158,6 @@ class FleetView:
         twin._on = dict(self._on)
         twin._owners = dict(self._owners)
         twin._held = dict(self._held)
-        twin._pool_revisions = dict(self._pool_revisions)
         twin.revision = self.revision
         twin.services = self.services
         return twin
@@ -200,7 +194,6 @@ class FleetView:
 
     def _touch(self, node: NodeView) -> None:
         self.revision += 1
-        self._pool_revisions[node.pool] = self.revision
         index = self._indexes.get(node.pool)
         if index is not None:
             index.touch(node.name)

@@ -148,11 +148,6 @@ def set_connected(tx: Tx, node: str, connected: bool) -> None:
     tx.write(_update_facts, {"b_node": node, "connected": int(connected)})
 
 
-def disconnect_all(tx: Tx) -> None:
-    """Mark all nodes as disconnected: the server has just started."""
-    tx.write(update(node_facts).values(connected=0))
-
-
 def restart_clocks(tx: Tx) -> None:
     """Count all heartbeats from now: the server has just started, and could not receive any before."""
     tx.write(update(node_facts).values(last_heartbeat=tx.now, connected=0))

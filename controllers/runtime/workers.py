@@ -137,11 +137,6 @@ class WorkerPool(Generic[C]):
             self.wake()
         return claims
 
-    def put_back(self, claims: Sequence[C]) -> None:
-        """Leave claims that the calling worker has not begun to another one."""
-        self._ready.extendleft(reversed(claims))
-        self.wake()
-
     def wake(self) -> None:
         """Wake one idle worker if there are claims, unless one is waking already."""
         if self._ready and not self._worker_waking:

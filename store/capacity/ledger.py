@@ -320,14 +320,6 @@ def rollup(tx: Tx, pool: str) -> dict[str, tuple[int, int]]:
     return {row.resource: (row.capacity, row.allocated) for row in rows}
 
 
-def sum_claims(tx: Tx, pool: str) -> dict[str, int]:
-    """The claimed amounts of a pool, summed over its allocations. The rollup must be equal."""
-    names = {"vcpu": allocations.c.capacity_milli, "cores": allocations.c.cores, "memory": allocations.c.memory_mib}
-    sums = [func.coalesce(func.sum(column), 0).label(name) for name, column in names.items()]
-    row = tx.execute(select(*sums).where(allocations.c.pool == pool)).one()
-    return {name: int(row._mapping[name]) for name in names}
-
-
 def _roll(tx: Tx, pool: str, deltas: dict[str, tuple[int, int]]) -> None:
     for resource, (capacity, allocated) in deltas.items():
         if capacity or allocated:

@@ -16,6 +16,7 @@ from rmctl.store.db.transaction import Tx
 from tests.crash.cloud import DurableCloud
 from tests.crash.life import NODES, Life
 from tests.crash.stories import BUNDLE, GONE
+from tests.support.ledger_totals import sum_claims
 
 
 def settled(life: Life) -> bool:
@@ -115,7 +116,7 @@ def _seen(tx: Tx) -> Iterator[str]:
 
 def _ledger(tx: Tx) -> Iterator[str]:
     rolled = {resource: claimed for resource, (_, claimed) in ledger.rollup(tx, "default").items()}
-    summed = ledger.sum_claims(tx, "default")
+    summed = sum_claims(tx, "default")
     if any(summed[resource] != rolled.get(resource, 0) for resource in summed):
         yield f"ROLLUP {rolled} is not {summed}"
     uids = {job.uid for job in resources.list_all(tx, "job")}

@@ -16,7 +16,6 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
 from rmctl.controllers.kinds.drain.controller import DrainController
 from rmctl.controllers.kinds.node.controller import NodeController
-from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
@@ -25,18 +24,18 @@ from rmctl.resources.kinds.job import JobStatus, MovePhase
 from rmctl.resources.kinds.node import Node, NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store import effects, nodes, queue, resources
+from rmctl.store import effects, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.tables import schema
-from rmctl.store.errors import ClaimLost, Conflict, InsufficientCapacity
+from rmctl.store.errors import Conflict, InsufficientCapacity
 from rmctl.store.moving import drains
-from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.controllers_node import facts
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import commit_decision
 from tests.support.sampling import share
 
 CLOCK = Clocked()
@@ -56,7 +55,6 @@ PHASES: tuple[MovePhase, ...] = (
 class Decided:
     """A pass that has decided, and has not committed yet."""
 
-    claim: Claim
     resource: Any
     decision: Decision
 
@@ -81,7 +79,6 @@ class DrainedMachine(RuleBasedStateMachine):
                 job = resources.create(tx, ref, a_job_spec(ref.name[-2:]), status=JobStatus(phase="running", node=node))
                 if node == "m1":
                     ledger.reserve(tx, self.claim_of(job))
-        self.claims: dict[Ref, Claim] = {}
         self.opened = False
         """The last thing that a person did was to open the node."""
 
@@ -189,24 +186,19 @@ class DrainedMachine(RuleBasedStateMachine):
             resource = resources.find(tx, ref)
             if resource is None:
                 return None
-            queue.enqueue(tx, ref)
-            found = queue.claim(tx, limit=99, token=CLOCK.token, backoff=lambda _: 1.0)
-        self.claims |= {claim.ref: claim for claim in found}
-        if ref not in self.claims:
-            return None
         fleet = Fleet(STORE)
         fleet.hydrate()
         with STORE.transaction() as tx:
             view = CONTROLLERS[ref].observe(resource, SnapshotReader(tx, fleet, 0.0))
         decision = CONTROLLERS[ref].decide(resource, view, Facts(CLOCK.time))
-        return Decided(self.claims.pop(ref), resource, decision)
+        return Decided(resource, decision)
 
     def commit(self, one: Decided) -> None:
         ended = self.node().status.terminate is not None
         try:
             with STORE.transaction() as tx:
-                commit(tx, one.claim, one.resource, one.decision)
-        except (ClaimLost, Conflict, InsufficientCapacity):
+                commit_decision(tx, one.resource, one.decision)
+        except (Conflict, InsufficientCapacity):
             return
         if self.node().status.terminate is not None and not ended:
             self.check_end()

@@ -19,6 +19,7 @@ from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.support.cached_rows import stale_rows
+from tests.support.ledger_totals import sum_claims
 
 if TYPE_CHECKING:
     from tests.simulation.server import SimServer
@@ -152,7 +153,7 @@ class FinalChecks:
             yield f"{resource.ref} is {ready.reason}: {ready.message}"
 
     def _ledger(self, tx: Tx) -> Iterator[str]:
-        summed = ledger.sum_claims(tx, "local")
+        summed = sum_claims(tx, "local")
         for resource, (_, claimed) in ledger.rollup(tx, "local").items():
             if summed.get(resource, claimed) != claimed:
                 yield f"rollup of {resource} is {claimed}, the claims add up to {summed[resource]}"

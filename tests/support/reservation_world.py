@@ -25,6 +25,7 @@ from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.errors import InsufficientCapacity
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import reconcile_next
 from tests.support.stores import open_store
 
 LABELS = {"rmctl/cap.devices.limits": "1"}
@@ -123,12 +124,7 @@ class ReservationWorld:
 
     def run_one(self) -> bool:
         """Run the pass that has been due for longest. False if none is due."""
-        claims = self.store.write(
-            lambda tx: queue.claim(tx, limit=1, token=self.clock.token, backoff=lambda errors: 2.0**errors)
-        )
-        for claim in claims:
-            self.store.write(partial(self._passes._run, claim=claim))
-        return bool(claims)
+        return reconcile_next(self.store, self._passes)
 
     def _wake(self) -> bool:
         """Wake what waits for capacity, as the server's waker does."""

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.placement_settings import Scheduling
-from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision, Preempt
 from rmctl.resources.instants import rfc3339
-from rmctl.store import queue, resources
+from rmctl.store import resources
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.maintenance import capacity_audit
 from rmctl.store.pauses import PAUSED
+from tests.support.queue_keys import commit_decision
 from tests.support.reservation_world import START, ReservationWorld
 
 Make = Callable[..., ReservationWorld]
@@ -251,9 +251,8 @@ def test_nobody_is_preempted_without_having_agreed(make: Make) -> None:
     world.settle()
     world.reserve("urgent", 2, preempts=True)
     take = Decision(claims=(Preempt(world.ref("spot")),))
-    (claim,) = world.store.write(lambda tx: queue.claim(tx, limit=1, token=world.clock.token, backoff=float))
     with pytest.raises(InsufficientCapacity, match="reservation/spot keeps its place"):
-        world.store.write(lambda tx: commit(tx, claim, resources.get(tx, world.ref("urgent")), take))
+        world.store.write(lambda tx: commit_decision(tx, resources.get(tx, world.ref("urgent")), take))
     assert world.places("spot") == ["a-0", "a-1"]
 
 

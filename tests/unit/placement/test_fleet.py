@@ -58,12 +58,11 @@ def test_a_copy_goes_its_own_way():
     assert fleet.nodes_of(owner("x/y/z")) == ()
 
 
-def test_every_write_moves_the_revision_and_that_of_its_pool_alone():
+def test_every_write_increments_the_revision():
     fleet = a_fleet(a_node("a"), a_node("b", pool="next"))
-    before = fleet.revision, fleet.pool_revision("main"), fleet.pool_revision("next"), fleet.pool_revision("none")
+    before = fleet.revision
     fleet.put_claim(a_claim("b"))
-    after = fleet.revision, fleet.pool_revision("main"), fleet.pool_revision("next")
-    assert (before, after) == ((2, 1, 2, 0), (3, 1, 3))
+    assert (before, fleet.revision) == (2, 3)
 
 
 @pytest.mark.req("F214")
@@ -87,7 +86,7 @@ def test_reasons_are_told_in_one_order():
 def test_the_same_facts_again_are_no_write():
     fleet = a_fleet(a_node("a"), claims=[a_claim("a")])
     fleet.put_node(a_node("a"))
-    assert (fleet.revision, fleet.pool_revision("main")) == (2, 2)
+    assert fleet.revision == 2
 
 
 def test_a_question_without_some_claims_leaves_the_view_as_it_was():

@@ -22,6 +22,7 @@ from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import commit_decision
 
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
 
@@ -60,8 +61,7 @@ def test_a_lost_claim_removes_nothing(store: Store) -> None:
 def test_an_open_effect_holds_its_owner_although_the_decision_lets_go(store: Store) -> None:
     resource = deleting(store, finalizers=("hold", EFFECTS_FINALIZER))
     store.write(lambda tx: effects.record(tx, resource, START))
-    claim = claimed(store)
-    store.write(lambda tx: commit(tx, claim, resource, Decision(PoolStatus(), finalizers=())))
+    store.write(lambda tx: commit_decision(tx, resource, Decision(PoolStatus(), finalizers=())))
     with store.read() as tx:
         left = resources.find(tx, POOL)
     assert left is not None
@@ -79,11 +79,8 @@ def test_a_status_names_the_event_of_the_decision_that_it_cites(store: Store) ->
     for told in ((Event("JobUpdated", "x"), chosen), (chosen,)):
         with store.read() as tx:
             job = resources.get(tx, ref)
-        store.write(lambda tx: queue.enqueue(tx, ref))
-        claims = store.write(lambda tx: queue.claim(tx, limit=9, token=lambda: "token", backoff=lambda _: 1.0))
-        claim = next(claim for claim in claims if claim.ref == ref)
         decision = Decision(JobStatus(), events=told, cite=chosen)
-        store.write(lambda tx, c=claim, j=job, d=decision: commit(tx, c, j, d))
+        store.write(lambda tx, j=job, d=decision: commit_decision(tx, j, d))
         with store.read() as tx:
             cited.append(resources.get(tx, ref).status.decision)
             found = next(one for one in events.list_for(tx, ref) if one.type == "PlacementDecision")

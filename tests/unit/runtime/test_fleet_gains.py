@@ -22,6 +22,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import take_due
 
 JOB = Ref("job", "b.primary.web", "default")
 SHAPE = {"instanceType": "m5.xlarge", "totalCapacity": 4, "totalCores": 4}
@@ -103,7 +104,7 @@ def test_who_is_woken_together_is_served_in_that_order_whatever_the_queue_held_b
     jobs = [Ref("job", f"b.primary.{name}", "default") for name in ("late", "middle", "urgent")]
     store.write(lambda tx: [queue.enqueue(tx, ref, tx.now + 30) for ref in jobs])
     store.write(lambda tx: wake(tx, jobs[::-1], []))
-    claims = store.write(lambda tx: queue.claim(tx, limit=9, token=lambda: "t", backoff=lambda _: 1.0))
+    claims = store.write(take_due)
     assert [claim.ref for claim in claims if claim.ref.kind == "job"] == jobs[::-1]
 
 

@@ -31,6 +31,7 @@ from rmctl.store.errors import ClaimLost, Conflict
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked, Standing
+from tests.support.queue_keys import reconcile_next
 
 READY = PoolStatus(conditions=(condition("Ready", True, "HasCapacity"),))
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
@@ -101,13 +102,13 @@ def world(tmp_path: Path):
 
 
 def claim(world):
+    """With a lease, as the keys of custom kinds are claimed."""
     return world.store.write(lambda tx: queue.claim(tx, limit=1, token=world.clock.token, backoff=lambda n: 2.0**n))
 
 
 def run(world) -> None:
     """One pass over the key, which must be due."""
-    (held,) = claim(world)
-    world.store.write(partial(world.passes._run, claim=held))
+    assert reconcile_next(world.store, world.passes)
 
 
 def attempt(world) -> None:
@@ -159,9 +160,8 @@ def test_everything_a_pass_decides_is_one_commit(world) -> None:
         effects=(START,),
         events=(Event("JobUpdated", "hello"),),
     )
-    (held,) = claim(world)
     before = world.store.writer.commits
-    world.store.write(partial(world.passes._run, claim=held))
+    run(world)
     assert world.store.writer.commits - before == 1
     with world.store.read() as tx:
         assert resources.find(tx, child).owner == uid

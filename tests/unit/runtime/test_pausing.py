@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from rmctl.store.pauses import PAUSED
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import reconcile_next
 
 BUNDLE = Ref("bundle", "ch-1", "default")
 JOB = Ref("job", "ch-1.primary.encode", "default")
@@ -73,12 +73,8 @@ class House:
     def settle(self) -> None:
         """Passes until nothing is due."""
         for _ in range(50):
-            due = self.store.write(
-                lambda tx: queue.claim(tx, limit=1, token=self.clock.token, backoff=lambda _errors: 1.0)
-            )
-            if not due:
+            if not reconcile_next(self.store, self.passes):
                 return
-            self.store.write(partial(self.passes._run, claim=due[0]))
         raise AssertionError("it never settles")
 
     def annotate(self, ref: Ref, **annotations: str) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision, Release, RequestDrain, Reserve, TagSpare, Unconsumed
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.placement import Spare
@@ -19,6 +18,7 @@ from rmctl.store.moving import machines
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import commit_decision
 from tests.support.spare_stage import SpareStage
 
 NODE, SPARES = Ref("node", "m1"), Ref("spare-pool", POOL.name)
@@ -39,16 +39,7 @@ def store(tmp_path) -> Iterator[Store]:
 
 def decide(store: Store, decision: Decision) -> None:
     """Commit a decision of the pool."""
-    store.write(lambda tx: queue.enqueue(tx, POOL))
-    claims = store.write(lambda tx: queue.claim(tx, limit=9, token=lambda: "token", backoff=lambda _: 1.0))
-    claim = next(one for one in claims if one.ref == POOL)
-    with store.read() as tx:
-        pool = resources.get(tx, POOL)
-    try:
-        store.write(lambda tx: commit(tx, claim, pool, decision))
-    except InsufficientCapacity:
-        store.write(lambda tx: queue.settle(tx, claim))
-        raise
+    store.write(lambda tx: commit_decision(tx, resources.get(tx, POOL), decision))
 
 
 def node(store: Store):

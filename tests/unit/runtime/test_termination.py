@@ -10,12 +10,11 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
-from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.kinds.node import NodeStatus, Terminate
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store import effects, queue, resources
+from rmctl.store import effects, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.errors import Conflict, InsufficientCapacity
 from rmctl.store.moving import drains
@@ -23,6 +22,7 @@ from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.controllers_node import a_claim, facts
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import commit_decision
 
 NODE = Ref("node", "m1")
 STARTED = NodeStatus(provider_id="eu/i-1")
@@ -35,18 +35,16 @@ def test_a_single_use_machine_is_not_terminated_under_a_job_that_came_meanwhile(
     used = NodeStatus(single_use="ch/primary/encode", provider_id="eu/i-1")
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=used))
     store.write(lambda tx: ledger.set_room(tx, "m1", POOL.name, {"vcpu": (4000, 4000)}))
-    claims = store.write(lambda tx: queue.claim(tx, limit=9, token=lambda: "token", backoff=lambda _: 1.0))
-    claim = next(one for one in claims if one.ref == NODE)
     decision = NodeController().decide(node, NodeView(facts=facts()), Facts(1_000_000.0))
     late = Allocation("u.1.1", "u", Ref("job", "ch.primary.web", "default"), "u.1.1", POOL.name, "m1", 1000)
 
     store.write(lambda tx: ledger.reserve(tx, late))
     with pytest.raises(InsufficientCapacity):
-        store.write(lambda tx: commit(tx, claim, node, decision))
+        store.write(lambda tx: commit_decision(tx, node, decision))
     with store.read() as tx:
         assert effects.list_of(tx, node.uid) == ()
     store.write(lambda tx: ledger.release(tx, late.id))
-    store.write(lambda tx: commit(tx, claim, node, decision))
+    store.write(lambda tx: commit_decision(tx, node, decision))
     with store.read() as tx:
         assert [effect.kind for effect in effects.list_of(tx, node.uid)] == ["TerminateMachine"]
     store.close()
@@ -60,14 +58,12 @@ def test_an_uncordon_wins_against_a_pass_that_is_about_to_terminate_the_machine(
     drain = store.write(lambda tx: drains.request(tx, "m1", {})).drain
     ready = drain.status.model_copy(update={"phase": "terminating"})
     drain = store.write(lambda tx: resources.replace_status(tx, drain, ready))
-    claims = store.write(lambda tx: queue.claim(tx, limit=9, token=lambda: "token", backoff=lambda _: 1.0))
-    claim = next(one for one in claims if one.ref == NODE)
     decision = NodeController().decide(node, NodeView(facts=facts(), drain=drain), Facts(1_000_000.0))
     assert [effect.kind for effect in decision.effects] == ["TerminateMachine"]
 
     store.write(lambda tx: uncordon(tx, "m1", WriteOptions("test"), "ana", abort_moves=False))
     with pytest.raises(Conflict):
-        store.write(lambda tx: commit(tx, claim, node, decision))
+        store.write(lambda tx: commit_decision(tx, node, decision))
     store.close()
 
 

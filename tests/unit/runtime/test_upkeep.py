@@ -22,6 +22,7 @@ from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
 from tests.support.job_stage import a_job_spec
+from tests.support.queue_keys import take_due
 
 LATER = 31 * DAY_SECONDS
 OTHER = Ref("pool", "other")
@@ -177,19 +178,22 @@ def test_it_runs_as_a_task_and_ends(kept: Kept) -> None:
     upkeep.stop()
 
 
+def requeue_all(tx) -> None:
+    for claim in take_due(tx):
+        queue.requeue(tx, claim, 30.0)
+
+
 def test_a_clock_that_was_set_back_puts_nothing_off(kept: Kept) -> None:
     """A key's next look and an effect's next try were instants of the old time; both are due within a minute."""
-    take_key = partial(queue.claim, limit=9, token=kept.clock.token, backoff=float)
     take_effect = partial(effects.claim, provider="agents", limit=9, token=kept.clock.token)
-    for claim in kept.store.write(take_key):
-        kept.store.write(partial(queue.requeue, claim=claim, delay=30.0))
+    kept.store.write(requeue_all)
     start = Effect("StartJob", "start/1/1", "agents", {})
     kept.store.write(lambda tx: effects.record(tx, resources.get(tx, POOL), start))
     for one in kept.store.write(take_effect):
         kept.store.write(partial(effects.answer, claim=one, answer=Deferred("throttled", 5.0)))
     kept.clock.time -= 900.0
     kept.upkeep.run_due()
-    assert [claim.ref for claim in kept.store.write(take_key)] == [POOL, OTHER]
+    assert [claim.ref for claim in kept.store.write(take_due)] == [POOL, OTHER]
     assert [one.record.key for one in kept.store.write(take_effect)] == ["start/1/1"]
 
 
@@ -206,8 +210,7 @@ def test_a_claim_of_a_dead_server_runs_out_though_its_clock_was_ahead(kept: Kept
 
 
 def test_a_clock_that_goes_its_way_hurries_nothing(kept: Kept) -> None:
-    for claim in kept.store.write(partial(queue.claim, limit=9, token=kept.clock.token, backoff=float)):
-        kept.store.write(partial(queue.requeue, claim=claim, delay=30.0))
+    kept.store.write(requeue_all)
     kept.clock.time += 29.0
     kept.upkeep.run_due()
     with kept.store.read() as tx:

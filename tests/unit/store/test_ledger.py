@@ -9,6 +9,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity import ledger
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
+from tests.support.ledger_totals import sum_claims
 
 
 def an_allocation(id_: str = "a", node: str = "n", **more) -> Allocation:
@@ -77,5 +78,5 @@ def test_the_rollup_is_the_sum_of_live_claims(store: Store) -> None:
     store.write(lambda tx: ledger.set_room(tx, "n", "p", {"vcpu": (4000, 4000), "cores": (4, 4), "memory": (100, 100)}))
     with store.read() as tx:
         claimed = {resource: amount for resource, (_, amount) in ledger.rollup(tx, "p").items()}
-        assert claimed == ledger.sum_claims(tx, "p") == {"vcpu": 300, "cores": 0, "memory": 10}
+        assert claimed == sum_claims(tx, "p") == {"vcpu": 300, "cores": 0, "memory": 10}
         assert ledger.rollup(tx, "p")["vcpu"][0] == 4000

@@ -1,4 +1,4 @@
-"""The work queue: one row for each key, exclusive claims, and no lost wake."""
+"""Leased claims on the work queue, which custom kinds use: they are exclusive, and lose no wake."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
 
-KEY = Ref("pool", "local")
+KEY = Ref("deploy", "site", "default")
 
 
 def enqueue(store: Store, ref: Ref = KEY, at: float | None = None) -> None:
@@ -24,9 +24,8 @@ def enqueue(store: Store, ref: Ref = KEY, at: float | None = None) -> None:
 
 
 def claim(store: Store, clock: Clocked, *, lease: float = 120.0, limit: int = 1) -> list[Claim]:
-    return list(
-        store.write(lambda tx: queue.claim(tx, limit=limit, token=clock.token, backoff=lambda n: 2.0**n, lease=lease))
-    )
+    options = {"limit": limit, "lease": lease, "lane": queue.DEFINED}
+    return list(store.write(lambda tx: queue.claim(tx, token=clock.token, backoff=lambda n: 2.0**n, **options)))
 
 
 def row(store: Store):
@@ -248,7 +247,7 @@ def test_a_lease_under_300_ms_is_refused(store: Store, clock: Clocked) -> None:
 
 def test_the_oldest_due_key_is_served_first(store: Store, clock: Clocked) -> None:
     for name, at in (("c", 900.0), ("a", 950.0), ("b", 800.0), ("later", 2000.0)):
-        enqueue(store, Ref("pool", name), at)
+        enqueue(store, Ref("deploy", name, "default"), at)
     assert [held.ref.name for held in claim(store, clock, limit=10)] == ["b", "c", "a"]
 
 

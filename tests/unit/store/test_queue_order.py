@@ -13,6 +13,7 @@ from rmctl.store.db.tables import queue as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import take_due
 from tests.support.stores import only_sqlite
 
 LONG, SHORT = 100_000, 1_000
@@ -23,18 +24,21 @@ def put(store: Store, clock: Clocked, kind: str, name: str, at: float) -> None:
     store.write(lambda tx: queue.enqueue(tx, Ref(kind, name)))
 
 
-def take(store: Store, clock: Clocked, limit: int = 1) -> list[str]:
-    claims = store.write(lambda tx: queue.claim(tx, limit=limit, token=clock.token, backoff=lambda _: 1.0))
-    for claim in claims:
-        store.write(lambda tx, claim=claim: queue.settle(tx, claim))
-    return [claim.ref.name for claim in claims]
+def take(store: Store, limit: int = 1) -> list[str]:
+    def reconcile(tx: Tx) -> list[str]:
+        claims = take_due(tx, limit)
+        for claim in claims:
+            queue.settle(tx, claim)
+        return [claim.ref.name for claim in claims]
+
+    return store.write(reconcile)
 
 
 @pytest.mark.req("T27")
 def test_keys_of_one_kind_are_served_in_the_order_in_which_they_became_due(store: Store, clock: Clocked) -> None:
     for name, at in (("b", 1000.0), ("c", 1001.0), ("a", 1002.0)):
         put(store, clock, "pool", name, at)
-    assert [take(store, clock) for _ in range(4)] == [["b"], ["c"], ["a"], []]
+    assert [take(store) for _ in range(4)] == [["b"], ["c"], ["a"], []]
 
 
 @pytest.mark.req("T27")
@@ -46,7 +50,7 @@ def test_a_busy_kind_does_not_starve_others(store: Store, clock: Clocked) -> Non
     served: list[str] = []
     while "p" not in served:
         clock.time += 0.1
-        (name,) = take(store, clock)
+        (name,) = take(store)
         served.append(name)
         if name != "p":
             put(store, clock, "job", name, clock.time)
@@ -57,7 +61,7 @@ def test_a_busy_kind_does_not_starve_others(store: Store, clock: Clocked) -> Non
 def test_interruptions_come_before_drains_and_drains_before_the_rest(store: Store, clock: Clocked) -> None:
     for kind, at in (("job", 1000.0), ("drain", 1010.0), ("interruption", 1020.0)):
         put(store, clock, kind, kind, at)
-    assert [take(store, clock) for _ in range(3)] == [["interruption"], ["drain"], ["job"]]
+    assert [take(store) for _ in range(3)] == [["interruption"], ["drain"], ["job"]]
 
 
 @pytest.mark.req("T27")
@@ -65,7 +69,7 @@ def test_a_key_that_has_waited_longer_than_a_head_start_comes_first(store: Store
     started = 1000.0 + queue.HEAD_STARTS["interruption"]
     for kind, name, at in (("job", "old", 999.0), ("job", "new", 1001.0), ("interruption", "i", started)):
         put(store, clock, kind, name, at)
-    assert take(store, clock, limit=3) == ["old", "i", "new"]
+    assert take(store, limit=3) == ["old", "i", "new"]
 
 
 @pytest.mark.req("T26")
@@ -94,7 +98,7 @@ def test_a_claim_from_a_hundred_thousand_ready_keys_is_as_much_work_as_from_a_th
     for count in (SHORT, LONG):
         store = Store.open(tmp_path / str(count), clock, synchronous="OFF")
         store.write(lambda tx, count=count: tx.write(table.insert(), [_row(number) for number in range(count)]))
-        steps.append([_steps(store, clock) for _ in range(5)])
+        steps.append([_steps(store) for _ in range(5)])
         store.close()
     short, long = (sorted(found)[2] for found in steps)
     assert long <= 1.2 * short
@@ -106,7 +110,7 @@ def _row(number: int) -> dict[str, object]:
     return {**name, **times, "wakes": 1, "errors": 0, "conflicts": 0, "lease_generation": 0}
 
 
-def _steps(store: Store, clock: Clocked) -> int:
+def _steps(store: Store) -> int:
     count = 0
 
     def step() -> int:
@@ -116,6 +120,6 @@ def _steps(store: Store, clock: Clocked) -> int:
 
     driver = store.writer._connection.driver
     driver.set_progress_handler(step, 1)
-    assert len(take(store, clock)) == 1
+    assert len(take(store)) == 1
     driver.set_progress_handler(None, 1)
     return count

@@ -15,6 +15,7 @@ from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import take_due
 
 OTHER = Ref("pool", "other")
 
@@ -31,17 +32,12 @@ def rows(store: Store) -> list[tuple[str, float, int]]:
         return [(row.name, row.available_at, row.errors) for row in queue.list_all(tx)]
 
 
-def take(tx: Tx) -> list[Claim]:
-    found = [queue.take(tx, due, token=lambda: "t", backoff=lambda _n: 9.0) for due in queue.due_keys(tx, 9)]
-    return [claim for claim in found if claim is not None]
-
-
 def woken(store: Store, then: Callable[[Tx, Claim], Any]) -> list[tuple[str, float, int]]:
     """Create a pool, and let the same transaction reconcile its key; returns the rows that are left."""
 
     def write(tx: Tx) -> None:
         resources.create(tx, POOL, a_pool())
-        (claim,) = take(tx)
+        (claim,) = take_due(tx)
         then(tx, claim)
 
     store.write(write)
@@ -58,7 +54,7 @@ def test_a_key_that_is_reconciled_at_once_never_has_a_row(store: Store) -> None:
 def test_a_key_that_is_left_has_a_row_after_the_commit(store: Store) -> None:
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     assert rows(store) == [("local", 1000.0, 0)]
-    assert [claim.ref for claim in store.write(take)] == [POOL]
+    assert [claim.ref for claim in store.write(take_due)] == [POOL]
 
 
 def test_a_key_that_is_woken_during_its_pass_stays_due(store: Store) -> None:
@@ -75,7 +71,7 @@ def test_a_delay_counts_unless_the_key_was_woken_meanwhile(store: Store) -> None
 
     def again(tx: Tx) -> None:
         resources.create(tx, OTHER, a_pool())
-        (claim,) = take(tx)
+        (claim,) = take_due(tx)
         queue.enqueue(tx, OTHER)
         queue.requeue(tx, claim, 30.0)
 
