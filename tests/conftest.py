@@ -1,48 +1,65 @@
-"""What every test may ask for: the backend of async tests, and golden files."""
+"""Settings and fixtures of all tests."""
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+import structlog
 from hypothesis import settings
+from structlog.dev import ConsoleRenderer, plain_traceback
 
-from tests.support.sampling import PART, WHOLE, turn
+from rmctl.resources import registry
+from tests.support import schema_template
+from tests.support.sampling import WHOLE
 
-settings.register_profile("rmctl", deadline=None)
+pytest_plugins = ["tests.support.selection"]
+settings.register_profile("rmctl", deadline=None, derandomize=not WHOLE)
 settings.load_profile("rmctl")
+# structlog's default renders every logged exception with rich, which takes up to two seconds.
+structlog.configure([*structlog.get_config()["processors"][:-1], ConsoleRenderer(exception_formatter=plain_traceback)])
 os.environ["DOCKER_HOST"] = "none"  # agents use a container engine only if a test has started one for them
 signal.signal(signal.SIGINT, signal.default_int_handler)  # in the background of a shell, children would ignore it
 GOLDEN = Path(__file__).parent / "golden"
-END_TO_END = Path(__file__).parent / "e2e"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--update-golden", action="store_true", help="accept what tests print as the new golden files")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """A run takes a third of the modules that start real processes, and one of the long cases that resemble each other.
+def pytest_collection() -> None:
+    """Nearly everything that collection allocates lives until the end, so garbage collections would find nothing."""
+    gc.disable()
 
-    Modules and cases that the command line names are run.
-    """
-    if WHOLE or any(word.partition("::")[0].endswith(".py") for word in config.args):
-        return
-    groups: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        mark = item.get_closest_marker("one_of")
-        if mark is not None:
-            groups.setdefault(mark.args[0], []).append(item)
-    left = {one for group in groups.values() for one in group if one is not group[turn() // PART % len(group)]}
-    modules = sorted({item.path for item in items if END_TO_END in item.path.parents})
-    later = {path for number, path in enumerate(modules) if (number - turn()) % PART}
-    left |= {item for item in items if item.path in later}
-    if left:
-        items[:] = [item for item in items if item not in left]
-        config.hook.pytest_deselected(items=list(left))
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
+    gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _schema_from_a_template() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        schema_template.install(monkeypatch)
+        yield
+
+
+def _restore_custom_kinds() -> Iterator[None]:
+    """The registry of kinds is global, and a test or a module's fixture may add to it."""
+    before = [(table, dict(table)) for table in (registry.BY_NAME, registry.BY_PLURAL)]
+    yield
+    for table, entries in before:
+        for name in table.keys() - entries.keys():
+            del table[name]
+        table.update(entries)
+
+
+_kinds_of_a_module = pytest.fixture(_restore_custom_kinds, scope="module", autouse=True, name="_kinds_of_a_module")
+_kinds_of_a_test = pytest.fixture(_restore_custom_kinds, autouse=True, name="_kinds_of_a_test")
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import ast
 import importlib.metadata
 import re
 import sys
+from functools import cache
 
 import pytest
 
@@ -33,6 +34,7 @@ def locked(lock: str) -> dict[str, set[str]]:
     return found
 
 
+@cache
 def imported() -> dict[str, str]:
     """Top-level name of what the product imports from elsewhere -> a module that does."""
     found: dict[str, str] = {}

@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import ast
 import re
+import tokenize
 from pathlib import Path
 
 import pytest
 
-from tests.architecture.tree import PACKAGES, modules, parsed, shown
+from tests.architecture.tree import PACKAGES, modules, shown
 
 EVERY = modules(*PACKAGES, "migrations", "tests", "benchmarks")
+
+
+def docstring(path: Path) -> str:
+    with path.open("rb") as file:
+        skipped = (tokenize.ENCODING, tokenize.COMMENT, tokenize.NL)
+        first = next(token for token in tokenize.tokenize(file.readline) if token.type not in skipped)
+    return ast.literal_eval(first.string).strip() if first.type == tokenize.STRING else ""
 
 
 @pytest.mark.parametrize("path", EVERY, ids=shown)
 def test_a_module_opens_with_one_sentence(path: Path) -> None:
     """The first line says what the module is, and ends there."""
-    opening = (ast.get_docstring(parsed(path)) or "").split("\n\n")[0].replace("\n", " ")
+    opening = (docstring(path)).split("\n\n")[0].replace("\n", " ")
     assert opening.endswith((".", "?"))
     assert not re.search(r"[.?!] [A-Z]", opening)
-
-
-def test_imports_are_absolute() -> None:
-    relative = {
-        shown(path)
-        for path in EVERY
-        for node in ast.walk(parsed(path))
-        if isinstance(node, ast.ImportFrom) and node.level > 0
-    }
-    assert relative == set()

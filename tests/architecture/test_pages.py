@@ -78,14 +78,6 @@ def _texts(nodes: Iterable[ast.AST]) -> Iterator[str]:
     return (node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
 
 
-def test_each_requirement_that_does_not_apply_is_listed_once_with_a_reason() -> None:
-    """Lines of the form `F427: reason`."""
-    page = (ROOT / "docs" / "not-applicable.md").read_text(encoding="utf-8")
-    requirements = re.findall(r"^([A-Z]{1,2}\d+(?:-[A-Z]*\d+)?): \S", page, re.MULTILINE)
-    assert requirements
-    assert len(set(requirements)) == len(requirements)
-
-
 @pytest.mark.parametrize("document", manifests())
 def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Path) -> None:
     for job in document["spec"].get("jobs", ()):

@@ -38,8 +38,8 @@ def shown(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@cache
 def parsed(path: Path) -> ast.Module:
+    """Not cached: the trees of all modules would slow down every later garbage collection."""
     return ast.parse(path.read_text(encoding="utf-8"))
 
 

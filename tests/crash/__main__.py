@@ -107,7 +107,7 @@ def main(words: Sequence[str]) -> int:
     )
     agent_stride = arguments.stride if arguments.agent_stride is None else arguments.agent_stride
     if agent_stride and not code:
-        code = anyio.run(agent, agent_stride, None)
+        code = anyio.run(agent, agent_stride, arguments.offset)
     return code
 
 

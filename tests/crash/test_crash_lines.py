@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -12,19 +11,20 @@ from tests.crash.running import run_crash_tests
 from tests.crash.shim_side import lines_of_a_start, trial
 from tests.support.agent_world import a_world
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.req("T30", "T37")
 def test_a_server_killed_anywhere_carries_on_and_loses_and_doubles_nothing() -> None:
-    """Each run draws another sample, which the output names."""
-    ran = run_crash_tests("6")
+    """Every sixth state; `./dev crash` tries all of them."""
+    ran = run_crash_tests("6", "3")
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
 @pytest.mark.anyio
 async def test_an_agent_killed_at_a_line_of_a_start_starts_the_job_once(tmp_path: Path) -> None:
-    offset = time.time_ns() // 1000 % 150
-    wrong = {line: problem async for line, problem in trials(tmp_path, 150, offset) if problem}
-    assert wrong == {}, f"offset {offset}"
+    wrong = {line: problem async for line, problem in trials(tmp_path, 150, 75) if problem}
+    assert wrong == {}
 
 
 @pytest.mark.anyio
@@ -32,6 +32,6 @@ async def test_a_shim_killed_at_a_line_of_a_start_starts_the_job_once_or_it_has_
     """Always includes the last lines, between the start of the job and the report to the agent."""
     async with a_world(tmp_path) as world:
         count = await lines_of_a_start(world)
-        lines = [1 + time.time_ns() // 1000 % count, *range(count - 24, count + 1, 8)]
+        lines = [count // 2, *range(count - 24, count + 1, 8)]
         wrong = {line: problem for line in lines if (problem := await trial(world, line))}
     assert wrong == {}

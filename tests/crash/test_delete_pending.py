@@ -6,6 +6,6 @@ from tests.crash.running import run_crash_tests
 
 
 def test_a_job_deleted_while_its_start_is_pending_leaves_nothing_behind_wherever_the_server_is_killed() -> None:
-    """Each run draws another sample, as in `test_crash_lines`."""
-    ran = run_crash_tests("4", "--story", "delete-pending")
+    """Every fourth state; `./dev crash` tries all of them."""
+    ran = run_crash_tests("4", "1", "--story", "delete-pending")
     assert ran.returncode == 0, ran.stdout + ran.stderr

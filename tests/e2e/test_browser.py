@@ -16,6 +16,7 @@ from tests.e2e.test_kubectl import a_bundle
 from tests.support.browser import browser
 from tests.support.fleet import Fleet, a_fleet
 
+pytestmark = pytest.mark.needs("chromium")
 SIZE = (1000, 800)
 BROWSER = (
     "chromium", "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",

@@ -24,6 +24,7 @@ from tests.support.waiting import until
 from tests.support.wall_clock import WallClock
 from tests.support.web_hook import a_hook
 
+pytestmark = pytest.mark.needs("cc")
 POINTS = ("after-placement", "before-apply", "after-apply")
 ALERT = """\
 apiVersion: rmctl/v1

@@ -9,8 +9,6 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from rmctl.cli.demo.workspace import NAME, claim_workspace
 
 COMMAND = (sys.executable, "-m", "rmctl", "demo", "--once")
@@ -30,7 +28,6 @@ def steady(text: str, folder: Path) -> str:
     return AGE.sub(lambda found: "AGE".ljust(len(found[0])), named)
 
 
-@pytest.mark.one_of("demos")
 def test_the_demo_brings_every_example_where_its_file_expects_it(
     tmp_path: Path, golden: Callable[[str, str], None]
 ) -> None:
@@ -39,7 +36,6 @@ def test_the_demo_brings_every_example_where_its_file_expects_it(
     golden("cli/demo-once.txt", steady(ran.stdout, tmp_path / "demo"))
 
 
-@pytest.mark.one_of("demos")
 def test_the_cloud_demo_buys_machines_for_its_jobs_and_gives_them_back(
     tmp_path: Path, golden: Callable[[str, str], None]
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.architecture.tree import ROOT
 
+pytestmark = pytest.mark.needs("user-namespaces")
 APART = ["unshare", "--map-root-user", "--mount"]
 
 

@@ -11,6 +11,7 @@ import pytest
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.nvml_library import Machine, build
 
+pytestmark = pytest.mark.needs("cc")
 UUIDS = [f"GPU-0000000{at}-aaaa-bbbb-cccc-0123456789ab" for at in range(3)]
 CARDS = [f"card {uuid} 00000000:{at + 1}A:00.0 81559 NVIDIA H100 80GB HBM3" for at, uuid in enumerate(UUIDS)]
 LINKED = ["link 0 1", "link 1 0"]

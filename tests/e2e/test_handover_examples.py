@@ -101,7 +101,6 @@ def test_a_counter_that_moves_twice_leaves_no_gap_and_no_repeat(fleet: Fleet, ex
     assert found == list(range(1, len(found) + 1))
 
 
-@pytest.mark.one_of("kills in a handover")
 @pytest.mark.parametrize("victim", ["", "source", "target"])
 @pytest.mark.parametrize("phase", ["startingTarget", "awaitingTarget", "cutover", "stoppingSource", "done"])
 def test_a_handover_goes_on_after_a_kill_in_any_phase(phase: str, victim: str):

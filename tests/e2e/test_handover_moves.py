@@ -224,7 +224,6 @@ async def test_a_hundred_moves_of_which_twenty_are_aborted_leave_no_gap_and_no_r
     assert numbers == list(range(1, len(numbers) + 1))
 
 
-@pytest.mark.one_of("agents killed in a move")
 @pytest.mark.parametrize("phase", PHASES)
 async def test_an_agent_that_is_killed_in_a_move_goes_on_with_it(world: World, phase: str):
     moves = await a_counter(world)

@@ -96,7 +96,6 @@ def test_a_filter_that_sleeps_refuses_its_nodes_while_others_are_placed(fleet: F
     assert fleet.rmctl("delete", "bundle/news").code == 0
 
 
-@pytest.mark.one_of("ends of hung plugins")
 def test_a_server_stops_though_a_rule_hangs_and_leaves_no_child(fleet: Fleet) -> None:
     server, child = served(fleet)
     fleet.agent("box")
@@ -108,7 +107,6 @@ def test_a_server_stops_though_a_rule_hangs_and_leaves_no_child(fleet: Fleet) ->
     ended(child)
 
 
-@pytest.mark.one_of("ends of hung plugins")
 def test_a_server_that_is_killed_leaves_no_child(fleet: Fleet) -> None:
     server, child = served(fleet)
     fleet.agent("box")

@@ -15,6 +15,8 @@ from tests.support.cli_runs import Ran
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.needs("kubectl")
+
 
 class Kubectl:
     """kubectl as installed: without it these tests fail, they are not left out."""

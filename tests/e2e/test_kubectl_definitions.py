@@ -16,6 +16,7 @@ from tests.architecture.tree import ROOT
 from tests.support.cli_runs import Ran
 from tests.support.fleet import Fleet
 
+pytestmark = pytest.mark.needs("kubectl")
 NOTE = '''
 from typing import Any
 

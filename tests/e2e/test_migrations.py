@@ -196,7 +196,6 @@ KILLS = [
 ]
 
 
-@pytest.mark.one_of("kills in a move")
 @pytest.mark.parametrize(("strategy", "phase", "victim"), KILLS)
 def test_after_a_kill_in_any_phase_exactly_one_instance_runs(strategy, phase, victim):
     """The server kills itself in the phase, and the agent of a node is killed together with it."""

@@ -19,6 +19,7 @@ from tests.support.fleet import a_fleet
 from tests.support.page_fleet import put
 from tests.support.page_scene import FAILING_JOB, HOSTILE_JOB, WAITING_JOB, Scene, a_scene
 
+pytestmark = pytest.mark.needs("chromium")
 AXE = (Path(__file__).parents[1] / "data" / "axe.min.js").read_text(encoding="utf-8")
 VIOLATIONS = """axe.run({resultTypes: ['violations'], preload: false}).then(
     found => found.violations.map(one => [one.id, one.nodes[0].html.slice(0, 200)]))"""
@@ -93,7 +94,6 @@ def test_five_tasks_of_a_person_on_call(scene, page):
     assert page.complaints == []
 
 
-@pytest.mark.one_of("window of the pages")
 @pytest.mark.parametrize("size", [PHONE, TABLET, WIDE], ids=["phone", "tablet", "wide"])
 def test_no_page_is_hard_to_read_or_wider_than_its_window(scene, page, size):
     """axe-core finds nothing in either theme, and hostile texts stay in their boxes at every width."""

@@ -118,6 +118,7 @@ def evaluate(
 
 
 @pytest.mark.req("F346")
+@pytest.mark.needs("promtool")
 def test_promtool_accepts_the_metrics(scrapes: Scrapes) -> None:
     for text in scrapes:
         ran = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
@@ -144,6 +145,7 @@ def test_the_promised_numbers_keep_their_names(scrapes: Scrapes) -> None:
 
 
 @pytest.mark.parametrize("state", ["fine", "broken", "unreachable"])
+@pytest.mark.needs("promtool")
 def test_the_alerts_fire_when_something_is_broken_and_only_then(scrapes: Scrapes, tmp_path: Path, state: str) -> None:
     rules = YAML(typ="safe").load(RULES)["groups"][0]["rules"]
     all_ = [rule["alert"] for rule in rules]
@@ -156,6 +158,7 @@ def test_the_alerts_fire_when_something_is_broken_and_only_then(scrapes: Scrapes
     evaluate(tmp_path, read, {'group by (alertname) (ALERTS{alertstate="firing"})': samples}, minutes=15)
 
 
+@pytest.mark.needs("promtool")
 def test_every_query_of_the_board_finds_data(scrapes: Scrapes, tmp_path: Path) -> None:
     board = json.loads((FOLDER / "board.json").read_text())
     queries = [target["expr"] for panel in board["panels"] for target in panel["targets"]]

@@ -19,7 +19,6 @@ from tests.support.two_bookers import prepare
 
 
 @pytest.mark.req("P13", "P2", "P17")
-@pytest.mark.one_of("bookers")
 @pytest.mark.parametrize("placers", [("inline", "inline"), ("inline", "pool-lease")])
 def test_two_times_two_hundred_requests_never_book_an_atom_twice(tmp_path: Path, placers: tuple[str, str]) -> None:
     data = tmp_path / "data"

@@ -84,7 +84,6 @@ def test_the_wheel_carries_all_that_a_server_reads(wheel: Path) -> None:
     assert (wanted - names, {name for name in extra if not name.startswith("rmctl/")}) == (set(), set())
 
 
-@pytest.mark.one_of("installations")
 def test_every_installation_runs_a_server_a_node_and_a_job_beside_packages_of_the_same_names(
     programs: Path, project: Path
 ) -> None:

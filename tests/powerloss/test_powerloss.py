@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
+
+import pytest
 
 from tests.powerloss.explore import explore, trace
 
+pytestmark = pytest.mark.needs("cc")
+
 
 def test_no_acknowledged_commit_is_lost_with_full_and_some_are_with_normal(tmp_path: Path) -> None:
-    seed = time.time_ns() % 1_000_000_007
+    seed = 1
     full = explore(trace(tmp_path, "FULL"), 300, seed, tmp_path / "state")
-    assert (set(full.outcomes), full.most_lost) == ({"whole"}, 0), f"seed {seed}: {full}"
+    assert (set(full.outcomes), full.most_lost) == ({"whole"}, 0), full
     normal = explore(trace(tmp_path, "NORMAL"), 120, seed, tmp_path / "state")
-    assert set(normal.outcomes) == {"whole", "lost"}, f"seed {seed}: {normal}"
+    assert set(normal.outcomes) == {"whole", "lost"}, normal

@@ -253,7 +253,9 @@ class QueueAndResources(RuleBasedStateMachine):
 
 
 @pytest.mark.req("T16", "T17", "T19", "T21", "T22")
-@pytest.mark.parametrize(("database", "examples"), [("sqlite", 150), ("postgres", 30)])
+@pytest.mark.parametrize(
+    ("database", "examples"), [("sqlite", 150), pytest.param("postgres", 30, marks=pytest.mark.needs("postgres"))]
+)
 def test_queue_and_resources(database: str, examples: int) -> None:
     engine = open_engine(None) if database == "sqlite" else postgres.open_engine(postgres.emptied())
     prepare(engine, CLOCK)

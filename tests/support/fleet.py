@@ -9,10 +9,12 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from rmctl.agent.jobs.cleanup import stop_all
 from tests.support.cli_runs import Ran
+from tests.support.forks import Forked, can_fork
+from tests.support.sampling import WHOLE
 
 COMMAND = (sys.executable, "-m", "rmctl")
 SLEEPER = """\
@@ -26,43 +28,53 @@ spec:
       command: [sleep, "1000"]
       requirements: {requiredCapacity: 0.5, onRuntimeFailure: avoidSpare}
 """
+Popen = subprocess.Popen[str] | Forked
 
 
 class Process(NamedTuple):
     """`line` is the line that the process printed once it was ready."""
 
-    popen: subprocess.Popen[str]
+    popen: Popen
     line: str
 
 
 class Fleet:
     """Starts a server and agents with all their data in one folder. `a_fleet` stops them.
 
-    `command` calls rmctl; by default the one of this source tree.
+    `command` calls rmctl; by default the one of this source tree, whose processes are forked where possible.
     """
 
     def __init__(self, folder: Path, command: Sequence[str] = COMMAND) -> None:
         self.folder = folder
-        self._command = tuple(command)
+        self._command = command
         self.environment = {**os.environ, "RM_DATA": str(folder), "RMCTL_CONFIG": str(folder / "none.toml")}
         self.environment.pop("RMCTL_SERVER", None)
         self.nodes: list[str] = []
         self.agents: dict[str, Process] = {}
-        self._processes: list[subprocess.Popen[str]] = []
+        self._processes: list[Popen] = []
         self.cwd: Path | None = None
         """The working directory of the processes; None for that of the tests."""
 
     def rmctl(self, *words: str, stdin: str = "") -> Ran:
-        ran = subprocess.run(
-            [*self._command, *words],
-            env=self.environment,
-            input=stdin,
-            capture_output=True,
-            text=True,
-            check=False,
-            cwd=self.cwd,
-        )
-        return Ran(ran.returncode, ran.stdout, ran.stderr)
+        with tempfile.TemporaryFile("w+") as given, tempfile.TemporaryFile("w+") as errors:
+            given.write(stdin)
+            given.seek(0)
+            popen = self._spawn(words, given, errors)
+            try:
+                with popen.stdout:
+                    out = popen.stdout.read()
+                code = popen.wait()
+            finally:
+                popen.kill()  # if the test has timed out
+            errors.seek(0)
+            return Ran(code, out, errors.read())
+
+    def _spawn(self, words: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:
+        """Soaks and benchmarks measure processes as users start them, so only pytest forks."""
+        options = {"env": self.environment, "cwd": self.cwd, "stdin": stdin, "stderr": stderr}
+        if self._command is COMMAND and "PYTEST_VERSION" in os.environ and not WHOLE and can_fork(self.environment):
+            return Forked(words, **options)
+        return subprocess.Popen([*self._command, *words], stdout=subprocess.PIPE, text=True, **options)
 
     def server(self, *flags: str) -> Process:
         return self._started("server", *flags)
@@ -94,11 +106,8 @@ class Fleet:
 
     def _started(self, *words: str) -> Process:
         """Start a process, and wait until it prints that it is ready."""
-        with (self.folder / f"{words[0]}.log").open("a") as log:
-            line = [*self._command, *words]
-            popen = subprocess.Popen(
-                line, env=self.environment, stdout=subprocess.PIPE, stderr=log, text=True, cwd=self.cwd
-            )
+        with (self.folder / f"{words[0]}.log").open("a") as log, Path(os.devnull).open() as nothing:
+            popen = self._spawn(words, nothing, log)
         self._processes.append(popen)
         assert popen.stdout is not None
         return Process(popen, popen.stdout.readline())

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 APART = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
 STORY = """
 import os, select, signal, subprocess, sys
@@ -28,6 +30,7 @@ sys.exit(run_below_init(run))
 """
 
 
+@pytest.mark.needs("user-namespaces")
 def test_process_1_reaps_orphans_and_forwards_signals() -> None:
     if subprocess.run([*APART, "true"], capture_output=True, check=False).returncode:
         print("no process namespace may be made here")

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from rmctl.agent.shim.files import RESERVED_BYTES, read_json, replace_json, reserve
 
 STORY = """
@@ -31,6 +33,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.needs("user-namespaces")
 def test_a_reserved_file_is_written_on_a_full_disk(tmp_path: Path) -> None:
     apart = ["unshare", "--map-root-user", "--mount"]
     if subprocess.run([*apart, "mount", "-t", "tmpfs", "tmpfs", "/mnt"], capture_output=True, check=False).returncode:

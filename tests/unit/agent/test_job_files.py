@@ -168,6 +168,7 @@ def test_all_secrets_of_a_job_are_masked():
     assert job_files.masked({"KEY": "hidden"}, files) == {"KEY": "hidden", "k": "private"}
 
 
+@pytest.mark.needs("user-namespaces")
 def test_a_full_disk_leaves_the_old_texts_and_is_named():
     """On a file system of its own, with 64 KiB."""
     ran = subprocess.run(["unshare", "-rm", sys.executable, "-c", FULL_DISK], capture_output=True, check=False)

@@ -41,6 +41,7 @@ def links(told: dict) -> dict[str, dict[str, str]]:
 
 
 @pytest.mark.req("P84")
+@pytest.mark.needs("cc")
 def test_a_card_is_told_with_all_that_selectors_ask_for(machine: Machine) -> None:
     machine.has(card(0))
     machine.numa("0000:1a:00.0", 1)
@@ -69,6 +70,7 @@ def test_a_card_is_told_with_all_that_selectors_ask_for(machine: Machine) -> Non
 
 
 @pytest.mark.req("P93", "P97")
+@pytest.mark.needs("cc")
 def test_links_are_nvlink_where_two_cards_have_one_and_else_how_far_they_are_on_the_bus(machine: Machine) -> None:
     machine.has(*FOUR, "link 0 1", "link 1 0", "pci 0 2 10", "pci 1 2 20", "pci 0 3 30", "pci 2 3 40")
     machine.open()
@@ -78,6 +80,7 @@ def test_links_are_nvlink_where_two_cards_have_one_and_else_how_far_they_are_on_
     assert told["GPU-2"]["GPU-1"] == "PXB"
 
 
+@pytest.mark.needs("cc")
 def test_cards_on_a_switch_are_all_joined(machine: Machine) -> None:
     machine.has(*FOUR, "switch 0", "switch 1", "switch 2")
     machine.open()
@@ -85,6 +88,7 @@ def test_cards_on_a_switch_are_all_joined(machine: Machine) -> None:
 
 
 @pytest.mark.req("P94")
+@pytest.mark.needs("cc")
 def test_a_card_that_is_cut_up_is_told_by_its_parts(machine: Machine) -> None:
     machine.has(*FOUR[:2], "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb", f"part 0 MIG-b 20096 {H100} MIG 2g.20gb")
     machine.open()
@@ -98,6 +102,7 @@ def test_a_card_that_is_cut_up_is_told_by_its_parts(machine: Machine) -> None:
     assert (second["id"], second["attributes"]["gpuModel"]) == ("MIG-b", "H100")
 
 
+@pytest.mark.needs("cc")
 def test_a_card_that_is_to_be_cut_up_and_has_no_parts_takes_nobody(machine: Machine) -> None:
     machine.has(card(0), "mig 0")
     machine.open()
@@ -113,6 +118,7 @@ def test_a_card_that_is_to_be_cut_up_and_has_no_parts_takes_nobody(machine: Mach
         ("xid 1 79", "Xid 79"),
     ],
 )
+@pytest.mark.needs("cc")
 def test_one_sick_card_leaves_the_others_usable(machine: Machine, line: str, reason: str) -> None:
     machine.has(*FOUR)
     machine.open()
@@ -124,6 +130,7 @@ def test_one_sick_card_leaves_the_others_usable(machine: Machine, line: str, rea
     assert told["devices"][1]["attributes"] == before["devices"][1]["attributes"]
 
 
+@pytest.mark.needs("cc")
 def test_memory_errors_are_a_fault_of_a_card_that_cannot_contain_them(machine: Machine) -> None:
     """An H100 ends the program that met one, and continues."""
     both = card(0), card(1, "Tesla V100-SXM2-16GB")
@@ -134,6 +141,7 @@ def test_memory_errors_are_a_fault_of_a_card_that_cannot_contain_them(machine: M
     assert machine.look()["sick"] == {"GPU-1": "3 uncorrected memory errors"}
 
 
+@pytest.mark.needs("cc")
 def test_the_verdict_of_the_driver_comes_before_past_errors(machine: Machine) -> None:
     machine.has(*FOUR)
     machine.open()
@@ -144,6 +152,7 @@ def test_the_verdict_of_the_driver_comes_before_past_errors(machine: Machine) ->
     assert machine.look()["sick"] == {}
 
 
+@pytest.mark.needs("cc")
 def test_an_error_in_one_part_leaves_the_other_parts_usable(machine: Machine) -> None:
     parts = [f"part 0 MIG-{name} 9856 {H100} MIG 1g.10gb" for name in "abc"]
     machine.has(card(0), "mig 0", *parts)
@@ -153,6 +162,7 @@ def test_an_error_in_one_part_leaves_the_other_parts_usable(machine: Machine) ->
     assert ids(machine.look()) == {"MIG-a": True, "MIG-b": False, "MIG-c": True}
 
 
+@pytest.mark.needs("cc")
 def test_the_parts_of_a_sick_card_are_sick(machine: Machine) -> None:
     lines = (card(0), "mig 0", f"part 0 MIG-a 9856 {H100} MIG 1g.10gb")
     machine.has(*lines)
@@ -162,6 +172,7 @@ def test_the_parts_of_a_sick_card_are_sick(machine: Machine) -> None:
     assert ids(machine.look()) == {"MIG-a": False}
 
 
+@pytest.mark.needs("cc")
 def test_a_card_that_is_gone_from_the_list_is_sick_until_it_is_back(machine: Machine) -> None:
     machine.has(*FOUR[:3])
     machine.open()
@@ -172,6 +183,7 @@ def test_a_card_that_is_gone_from_the_list_is_sick_until_it_is_back(machine: Mac
     assert ids(machine.look()) == dict.fromkeys(("GPU-0", "GPU-1", "GPU-2"), True)
 
 
+@pytest.mark.needs("cc")
 def test_a_program_that_fails_makes_no_card_sick_and_an_error_of_the_card_is_not_forgotten(machine: Machine) -> None:
     machine.has(*FOUR)
     machine.open()
@@ -181,6 +193,7 @@ def test_a_program_that_fails_makes_no_card_sick_and_an_error_of_the_card_is_not
     assert machine.look()["sick"] == {"GPU-2": "Xid 48"}
 
 
+@pytest.mark.needs("cc")
 def test_a_library_that_does_not_answer_judges_no_card(machine: Machine) -> None:
     machine.has(*FOUR, "broken")
     machine.open()
@@ -189,6 +202,7 @@ def test_a_library_that_does_not_answer_judges_no_card(machine: Machine) -> None
     assert all(ids(machine.look()).values())
 
 
+@pytest.mark.needs("cc")
 def test_without_a_driver_there_are_no_cards(tmp_path: Path, library: Path) -> None:
     for made in (Machine(tmp_path, library, FAKE_NVML_NO_DRIVER="1"), Machine(tmp_path, tmp_path)):
         assert not made.open()

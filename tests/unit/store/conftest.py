@@ -17,7 +17,7 @@ def clock() -> Clocked:
     return Clocked()
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
 def store(request: pytest.FixtureRequest, tmp_path: Path, clock: Clocked) -> Iterator[Store]:
     if request.param == "sqlite":
         opened = Store.open(tmp_path / "data", clock)

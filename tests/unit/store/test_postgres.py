@@ -43,6 +43,7 @@ def upgrade():
 
 
 @pytest.mark.filterwarnings("ignore:Column .* primary key")  # the values of an insert come with each call
+@pytest.mark.needs("postgres")
 def test_postgresql_takes_every_prepared_statement() -> None:
     modules = [importlib.import_module(one.name) for one in pkgutil.walk_packages(rmctl.store.__path__, "rmctl.store.")]
     found = {f"{m.__name__}.{name}": one for m in modules for name, one in vars(m).items() if type(one) is Statement}
@@ -75,6 +76,7 @@ def test_an_undone_write_leaves_no_gap_between_revisions(store: Store) -> None:
     assert store.write(lambda tx: changes.append(tx, "ADDED", POOL, "u", {})) == 1
 
 
+@pytest.mark.needs("postgres")
 def test_a_migration_waits_for_the_other_servers_to_stop(tmp_path: Path) -> None:
     url, later = postgres.shared().create(), shutil.copytree(ROOT / "migrations", tmp_path / "migrations")
     (later / "versions" / "9999_next.py").write_text(NEXT)
@@ -94,6 +96,7 @@ def test_a_migration_waits_for_the_other_servers_to_stop(tmp_path: Path) -> None
     ("damage", "refusal"),
     [("DELETE FROM changes", "has lost its newest changes"), ("DELETE FROM meta", "does not hold store")],
 )
+@pytest.mark.needs("postgres")
 def test_a_server_refuses_a_database_that_is_not_the_one_it_left(tmp_path: Path, damage: str, refusal: str) -> None:
     url = postgres.emptied()
     with closing(postgres.open_store(url, tmp_path, Threads())) as store:
@@ -103,6 +106,7 @@ def test_a_server_refuses_a_database_that_is_not_the_one_it_left(tmp_path: Path,
         postgres.open_store(url, tmp_path, Threads())
 
 
+@pytest.mark.needs("postgres")
 def test_the_database_of_another_program_is_left_alone(tmp_path: Path) -> None:
     url = postgres.shared().create()
     postgres.query(url, "CREATE TABLE orders (id int)")
@@ -111,6 +115,7 @@ def test_the_database_of_another_program_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("password", ["quince", "quince%zz", "a@quince", "a/quince"])
+@pytest.mark.needs("postgres")
 def test_no_refusal_has_the_password(tmp_path: Path, password: str) -> None:
     with pytest.raises(Refused) as refused:
         postgres.open_store(f"postgresql://me:{password}@/fleet?host={tmp_path}", tmp_path, Threads())
@@ -127,6 +132,7 @@ def rows_of(path: Path) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("schema", ["0005", "0009"])
+@pytest.mark.needs("postgres")
 def test_an_older_backup_comes_back_from_postgresql_row_by_row(tmp_path: Path, schema: str) -> None:
     url, old = postgres.emptied(), tmp_path / "old.db"
     with closing(sqlite3.connect(old)) as file:

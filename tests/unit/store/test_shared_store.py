@@ -33,6 +33,7 @@ from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.needs("postgres")
 POOL = Ref("pool", "p")
 
 

@@ -234,6 +234,7 @@ def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
 
 
 @pytest.mark.parametrize("losses", [1, 2])
+@pytest.mark.needs("postgres")
 def test_a_pass_that_loses_its_connection_is_not_a_failed_pass(tmp_path, losses):
     """The first attempt defers its rows, the second one has savepoints."""
     clock, left = Stepped(), [None] * losses

@@ -1,0 +1,68 @@
+"""Which tests `./dev test` runs, and what it says about the others."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.architecture.tree import ROOT, modules
+from tests.support.programs import PROGRAMS
+
+UNIT = """\
+import pytest
+def test_plain(): pass
+@pytest.mark.slow
+def test_slow(): pass
+@pytest.mark.needs("promtool")
+def test_with_program(): pass
+"""
+END_TO_END = """\
+import pytest
+def test_story(): pass
+@pytest.mark.quick
+def test_main_path(): pass
+"""
+
+
+def run(directory: Path, *arguments: str) -> tuple[dict[str, str], str]:
+    """The outcome of each test that ran, and the output. No program is on PATH."""
+    (directory / "e2e").mkdir()
+    (directory / "test_unit.py").write_text(UNIT)
+    (directory / "e2e" / "test_stories.py").write_text(END_TO_END)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.selection", "-rA", *arguments]
+    environment = {**os.environ, "PATH": "", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    out = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False).stdout
+    return {name: outcome for outcome, name in re.findall(r"^([A-Z]+) \S+::test_(\w+)", out, re.MULTILINE)}, out
+
+
+def test_the_default_set_counts_the_tests_that_it_leaves_out(tmp_path):
+    outcomes, out = run(tmp_path, "-p", "xdist.plugin", "-n", "1")
+    assert outcomes == {"plain": "PASSED", "main_path": "PASSED"}
+    assert "Left out 3 tests: 2 are slow, and 1 need" in out
+    assert "./dev test --all" in out
+
+
+def test_the_remaining_tests_are_all_others_and_a_missing_program_fails(tmp_path):
+    outcomes, out = run(tmp_path, "--remaining")
+    assert outcomes == {"slow": "PASSED", "story": "PASSED", "with_program": "ERROR"}
+    assert "this test needs promtool" in out
+
+
+@pytest.mark.parametrize(
+    ("argument", "expected"),
+    [("--all", "main_path plain slow story with_program"), ("test_unit.py", "plain slow with_program")],
+)
+def test_nothing_is_left_out_of_all_or_of_a_named_file(tmp_path, argument, expected):
+    outcomes, out = run(tmp_path, argument)
+    assert (sorted(outcomes), "Left out" in out) == (expected.split(), False)
+
+
+def test_setup_installs_every_program_that_a_test_needs():
+    calls = (call for path in modules("tests") for call in re.findall(r"mark\.needs\(([^)]*)\)", path.read_text()))
+    needed = {name for call in calls for name in re.findall(r'"([^"]+)"', call)}
+    assert needed - {"root", "user-namespaces"} <= set(PROGRAMS)

@@ -1,0 +1,55 @@
+"""The external programs that tests name in `@pytest.mark.needs`.
+
+As a script, prints the Debian packages of the missing ones. It runs before the virtual environment exists.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Program(NamedTuple):
+    packages: str
+    elsewhere: str = ""
+    """A glob below /usr, for a program that its package does not put on PATH."""
+    executable: str = ""
+    """By default, the name of the program."""
+
+
+PROGRAMS = {
+    "busybox": Program("busybox-static"),
+    "cc": Program("gcc libc6-dev"),
+    "chromium": Program("chromium"),
+    "cni": Program("containernetworking-plugins", "lib/cni/portmap", "portmap"),
+    "docker-registry": Program("docker-registry"),
+    "git": Program("git"),
+    "haproxy": Program("haproxy", "sbin/haproxy"),
+    "kubectl": Program("kubernetes-client"),
+    "pgbouncer": Program("pgbouncer", "sbin/pgbouncer"),
+    "podman": Program("podman runc"),
+    "postgres": Program("postgresql", "lib/postgresql/*/bin/initdb", "initdb"),
+    "promtool": Program("prometheus"),
+    "systemd-analyze": Program("systemd"),
+}
+
+
+@cache
+def is_available(name: str) -> bool:
+    """The names "root" and "user-namespaces" stand for privileges. Raises KeyError for an unknown name."""
+    if name == "root":
+        return os.geteuid() == 0
+    if name == "user-namespaces":
+        return subprocess.run(["sh", "-c", "unshare -rm true"], capture_output=True, check=False).returncode == 0
+    program = PROGRAMS[name]
+    if shutil.which(program.executable or name):
+        return True
+    return bool(program.elsewhere) and any(Path("/usr").glob(program.elsewhere))
+
+
+if __name__ == "__main__":
+    print(*(program.packages for name, program in PROGRAMS.items() if not is_available(name)))

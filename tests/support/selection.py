@@ -1,0 +1,64 @@
+"""The pytest plugin that chooses between the default set of tests, the remaining ones, and all of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests.support.programs import is_available
+
+LEFT_OUT = pytest.StashKey[dict[str, int]]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all", action="store_true", help="also run slow tests and those that need other programs")
+    parser.addoption("--remaining", action="store_true", help="run only the tests that the default set leaves out")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """A file or test that the command line names always runs."""
+    if config.getoption("--all"):
+        return
+    named = {Path(argument.partition("::")[0]).resolve() for argument in config.args}
+    remaining = config.getoption("--remaining")
+    selected, deselected = [], []
+    for item in items:
+        runs = item.path in named or bool(_why_left_out(item)) == remaining
+        (selected if runs else deselected).append(item)
+    items[:] = selected
+    config.hook.pytest_deselected(items=deselected)
+    if not remaining:
+        config.stash[LEFT_OUT] = dict(Counter(map(_why_left_out, deselected)))
+        getattr(config, "workeroutput", {})["left_out"] = config.stash[LEFT_OUT]
+
+
+def _why_left_out(item: pytest.Item) -> str | None:
+    if item.get_closest_marker("needs"):
+        return "needs"
+    end_to_end = item.path.parent.name == "e2e" and not item.get_closest_marker("quick")
+    return "slow" if end_to_end or item.get_closest_marker("slow") else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    missing = [name for mark in item.iter_markers("needs") for name in mark.args if not is_available(name)]
+    if missing:
+        pytest.fail(f"this test needs {', '.join(missing)}: run ./dev setup and the tests as root", pytrace=False)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node) -> None:
+    """With xdist only the workers collect, and all of them collect the same tests."""
+    if left_out := getattr(node, "workeroutput", {}).get("left_out"):
+        node.config.stash[LEFT_OUT] = left_out
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if left_out := Counter(config.stash.get(LEFT_OUT, {})):
+        terminalreporter.line(
+            f"\nLeft out {left_out.total()} tests: {left_out['slow']} are slow, "
+            f"and {left_out['needs']} need programs such as PostgreSQL or Podman.\n"
+            "To run them too: sudo ./dev setup && sudo ./dev test --all"
+        )
