@@ -30,14 +30,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.agent.jobs.cleanup import stop_all
-from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import await_ready
 from rmctl.cli.commands.apply import send
-from rmctl.cli.demo.processes import NODES, Processes
-from rmctl.cli.demo.run import EXAMPLES
-from rmctl.cli.demo.workspace import claim_workspace, free_port
+from rmctl.cli.demo.processes import EXAMPLES, Processes
+from rmctl.cli.demo.run import POOL_EXAMPLE, start_nodes
+from rmctl.cli.demo.workspace import claim_workspace
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import load
 
@@ -52,7 +51,6 @@ OWN_SERVER = "<!-- own server -->"
 PAGE_SECONDS = 600
 STARTS_SERVER = re.compile(r"^rmctl server(?: [^&\n]*)?&", re.MULTILINE)
 STARTS_AGENT = re.compile(r"rmctl agent --node ([a-z0-9-]+)[^&\n]*&", re.MULTILINE)
-KILLS_SERVER = "kill -9 $(rmctl server status"
 PROLOGUE = """\
 set -eu -o pipefail
 at='before the first block'
@@ -65,8 +63,6 @@ trap on_exit EXIT
 server_pid() { rmctl server status -o jsonpath={.pid} 2>/dev/null || true; }
 """
 AWAIT_SERVER = 'until [ -n "$(server_pid)" ]; do sleep 0.1; done\n'
-REMEMBER_SERVER = "old=$(server_pid)\n"
-AWAIT_NEW_SERVER = 'until new=$(server_pid); [ -n "$new" ] && [ "$new" != "$old" ]; do sleep 0.1; done\n'
 
 
 class Block(NamedTuple):
@@ -81,7 +77,7 @@ class Block(NamedTuple):
 def main(arguments: list[str]) -> int:
     verbose = "-v" in arguments
     pages = [Path(word).resolve() for word in arguments if word != "-v"]
-    pages = pages or [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+    pages = pages or sorted((ROOT / "docs").glob("*.md"))
     pages = [page for page in pages if blocks(page.read_text(encoding="utf-8"))]
     with tempfile.TemporaryDirectory(prefix="rmctl-bin-") as folder:
         program = Path(folder) / "rmctl"
@@ -101,30 +97,21 @@ def demo() -> Iterator[Path]:
     """The data folder of a demo whose examples run, or wait as they should."""
     with tempfile.TemporaryDirectory(prefix="rmctl-docs-") as name:
         folder = Path(name) / "demo"
-        with claim_workspace(folder):
-            processes = Processes(folder, f"127.0.0.1:{free_port()}", lambda _line: None)
+        with claim_workspace(folder) as workspace:
+            processes = Processes(folder, workspace.listen, lambda _line: None)
             session = Session(Flags(server=f"unix:{folder}/rmctl.sock"))
             try:
                 processes.start_server()
                 for path in sorted(EXAMPLES.glob("*.yaml")):
                     send(session, load([str(path)]), dry_run=False)
-                    if path.name.startswith("00-"):
-                        _start_agents(session, processes)
+                    if path == POOL_EXAMPLE:
+                        start_nodes(session, processes, workspace.subnet)
                 bundle = session.kind("bundle")
                 await_ready(session, [Target(bundle, name) for name in ("hello", "channel")], PAGE_SECONDS)
                 yield folder
             finally:
                 session.client.close()
                 processes.stop()
-
-
-def _start_agents(session: Session, processes: Processes) -> None:
-    for plan in NODES:
-        session.client.close()  # an agent may take longer to start than the server keeps an idle connection
-        token = session.client.send("POST", paths.TOKENS, {"node": plan.name, "pool": "local"})["token"]
-        processes.start_agent(plan, token)
-    session.client.close()
-    session.client.send("DELETE", paths.item(Target(session.kind("pool"), "default"), session.project))
 
 
 def run(page: Path, data: Path, programs: Path, *, verbose: bool = False) -> bool:
@@ -176,8 +163,6 @@ def script(name: str, page: str, *, verbose: bool = False) -> str:
         elif block.use == "run" and block.argument:
             expected = int(block.argument.removeprefix("exit "))
             parts.append(f"got=0; ( {block.text.rstrip()} ) || got=$?\n[ $got = {expected} ]\n")
-        elif KILLS_SERVER in block.text:
-            parts.append(REMEMBER_SERVER + block.text + AWAIT_NEW_SERVER)
         else:
             parts.append(block.text + (AWAIT_SERVER if STARTS_SERVER.search(block.text) else ""))
             parts += [

@@ -26,9 +26,9 @@ spec:
     - jobName: main
       command: [sh, -c, "echo {name} started; exec sleep infinity"]
       requirements:
-        requiredCapacity: 0.5            # vCPU
+        requiredCapacity: 0.1            # vCPU
         # requiredHostPorts: [8080/tcp]
-        onRuntimeFailure: avoidSpare     # restart it if it fails, without using spare nodes
+        # onRuntimeFailure: drop         # do not restart it after a failure
       # readiness: {{tcp: 8080}}           # rmctl explain bundle.spec.jobs.readiness
       # env: {{LEVEL: info}}
       # secretEnv: {{TOKEN: {{secret: {name}, key: token}}}}   # rmctl secret set {name} token

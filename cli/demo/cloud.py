@@ -28,7 +28,7 @@ from rmctl.cli.views.prices import purchase_lines
 from rmctl.cli.views.wire import ready, status
 from rmctl.resources.durations import format_duration
 
-CLOUD = EXAMPLES / "cloud"
+CLOUD = EXAMPLES / "11-cloud"
 SETTINGS = """\
 agentAddress = "unix:{folder}/agents.sock"
 
@@ -82,7 +82,7 @@ def run(*, once: bool = False, data: Path | None = None) -> int:
 def _play(session: Session) -> bool:
     """Apply the examples, and print each step once it is done. False if one takes too long."""
     session.client.send("DELETE", paths.item(Target(session.kind("pool"), "default"), session.project))
-    pool, bundle = (load([str(CLOUD / name)]) for name in ("00-pool.yaml", "10-report.yaml"))
+    pool, bundle = (load([str(CLOUD / name)]) for name in ("pool.yaml", "report.yaml"))
     send(session, pool, dry_run=False)
     plan = session.client.send("POST", paths.PLAN, {"documents": [manifest.document for manifest in bundle]})
     out_lines(purchase_lines(plan))
@@ -154,7 +154,7 @@ def _print_suggestions(address: str) -> None:
         ("rmctl describe pool/cloud", "see machines, prices and what is sold out"),
     ]
     out()
-    out("Try this in a second terminal, in the same folder:")
+    out("Try this in a second terminal, in the same directory:")
     out()
     out(f"  export RMCTL_SERVER={safe(quote(address))}")
     for line in lines([(command, f"# {purpose}") for command, purpose in commands]):

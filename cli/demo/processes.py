@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
+import rmctl
 from rmctl.cli.errors import CliError
 
 SETTINGS = "server.toml"
+DEFINITION_SETTINGS = """\
+[definitions]
+loadSeconds = 60
+passEnvironment = ["GITHUB_API_URL"]
+projects = {{default = {project}}}
+"""
 STOP_SECONDS = 15.0
 
 
@@ -22,18 +31,23 @@ class NodePlan(NamedTuple):
 
     name: str
     zone: str
-    address: str
+    host: int
+    """The last byte of its loopback address."""
     capacity: int = 4
     capabilities: tuple[str, ...] = ()
     devices: Path | None = None
     """A file with the devices that the node reports."""
 
+    def address(self, subnet: int) -> str:
+        return f"127.0.{subnet}.{self.host}"
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
+
+EXAMPLES = Path(rmctl.__file__).with_name("examples").resolve()
+POOL = "default"
 NODES = (
-    NodePlan("node-a", "zone-a", "127.0.0.11", devices=EXAMPLES / "70-gpu-devices.json"),
-    NodePlan("node-b", "zone-b", "127.0.0.12"),
-    NodePlan("node-c", "zone-c", "127.0.0.13", capabilities=("nvenc",)),
+    NodePlan("node-a", "zone-a", 11, devices=Path(__file__).with_name("gpu-devices.json")),
+    NodePlan("node-b", "zone-b", 12),
+    NodePlan("node-c", "zone-c", 13, capabilities=("nvenc",)),
 )
 
 
@@ -57,7 +71,17 @@ class Processes:
         self._forge, line = self._start(["dev", "forge", "--listen", "127.0.0.1:0"], "forge", {})
         self._server_environment = {"GITHUB_API_URL": line.split()[3]}
         self._report("forge ready   a fake of GitHub")
-        self.write_settings('[definitions]\nloadSeconds = 60\npassEnvironment = ["GITHUB_API_URL"]\n')
+
+    def install_kinds(self, definitions: Iterable[Path]) -> None:
+        """Make the demo's directory the project directory, with copies of these files. Call it before `start_server`.
+
+        A kind resolves relative paths against its own directory, so the originals would write into the installation.
+        """
+        target = self.folder / ".rm" / "resource-managers"
+        target.mkdir(parents=True, exist_ok=True)
+        for definition in definitions:
+            shutil.copyfile(definition, target / definition.name)
+        self.write_settings(DEFINITION_SETTINGS.format(project=json.dumps(str(self.folder), ensure_ascii=False)))
 
     def write_settings(self, text: str) -> None:
         """Call it before `start_server`, which reads them."""
@@ -67,9 +91,9 @@ class Processes:
         self._server = self._start_server_process()
         self._restarter.start()
 
-    def start_agent(self, plan: NodePlan, token: str) -> None:
-        words = ["--node", plan.name, "--pool", "local", "--server", f"unix:{self.folder}/agents.sock"]
-        words += ["--capacity", str(plan.capacity), "--zone", plan.zone, "--address", plan.address]
+    def start_agent(self, plan: NodePlan, subnet: int, token: str) -> None:
+        words = ["--node", plan.name, "--pool", POOL, "--server", f"unix:{self.folder}/agents.sock"]
+        words += ["--capacity", str(plan.capacity), "--zone", plan.zone, "--address", plan.address(subnet)]
         for capability in plan.capabilities:
             words += ["--capability", capability]
         if plan.devices is not None:

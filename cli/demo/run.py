@@ -19,8 +19,8 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.commands.apply import send
 from rmctl.cli.commands.events import newest_revision, stream_events
-from rmctl.cli.demo.processes import EXAMPLES, NODES, Processes
-from rmctl.cli.demo.workspace import claim_workspace, free_port
+from rmctl.cli.demo.processes import EXAMPLES, NODES, POOL, Processes
+from rmctl.cli.demo.workspace import Workspace, claim_workspace
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.flags import Flags
 from rmctl.cli.manifests.documents import Manifest, load
@@ -33,6 +33,9 @@ from rmctl.resources.instants import instant
 from rmctl.resources.names import wire_of
 from rmctl.resources.records.event import CHRONICLE
 
+POOL_EXAMPLE = EXAMPLES / "01-pool.yaml"
+PULL_REQUEST_EXAMPLE = EXAMPLES / "09-pull-request"
+CUSTOM_KIND_EXAMPLE = EXAMPLES / "10-custom-kind"
 EXPECT = "rmctl/expect"
 POLL_SECONDS = 0.1
 PAGE_SECONDS = 86400
@@ -44,7 +47,7 @@ WIDTHS = (12, 7)
 EVENT_WIDTHS = (27, 17)
 """Of the resource and the type."""
 GREEN, YELLOW, DIM = "32", "33", "2"
-COLOURS = {"runs": GREEN, "merged": GREEN, "waits": YELLOW}
+COLOURS = {"runs": GREEN, "merged": GREEN, "written": GREEN, "waits": YELLOW}
 
 
 class Expectation(NamedTuple):
@@ -74,9 +77,12 @@ def run(*, once: bool = False, data: Path | None = None) -> int:
     folder = (data or Path(".demo")).absolute()
     address = f"unix:{folder}/rmctl.sock"
     parse_address(address)
-    claim = claim_workspace(folder)
-    listen = f"127.0.0.1:{free_port()}"
-    processes = Processes(folder, listen, out)
+    with claim_workspace(folder) as workspace:
+        return _run_in(folder, address, workspace, once=once)
+
+
+def _run_in(folder: Path, address: str, workspace: Workspace, *, once: bool) -> int:
+    processes = Processes(folder, workspace.listen, out)
     session = Session(Flags(server=address))
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, interrupt)
@@ -84,19 +90,19 @@ def run(*, once: bool = False, data: Path | None = None) -> int:
         forge = find_spec("gidgethub") is not None
         if forge:
             processes.start_forge()
+        processes.install_kinds(CUSTOM_KIND_EXAMPLE.glob("*.py"))
         processes.start_server()
-        failed = _play(session, processes, forge=forge)
+        failed = _play(session, processes, workspace.subnet, forge=forge)
         if once:
-            settle(session, "local")
+            settle(session, POOL)
             print_resources(session)
             return 1 if failed else 0
-        _print_suggestions(session, address, listen, forge=forge)
+        _print_suggestions(session, address, workspace.listen, forge=forge)
         print_events(session)
     except KeyboardInterrupt:
         say("Stopping the server, the nodes and their jobs")
     finally:
         processes.stop()
-        claim.close()
     return 0
 
 
@@ -104,24 +110,24 @@ def interrupt(_number: int, _frame: object) -> None:
     raise KeyboardInterrupt
 
 
-def _play(session: Session, processes: Processes, *, forge: bool) -> list[str]:
+def _play(session: Session, processes: Processes, subnet: int, *, forge: bool) -> list[str]:
     """Applies the examples in the order of their names; returns those that miss their expected state."""
     failed = []
-    for path in [*sorted(EXAMPLES.glob("*.yaml")), *([EXAMPLES / "pull-request"] if forge else [])]:
+    for path in [*sorted(EXAMPLES.glob("*.yaml")), *([PULL_REQUEST_EXAMPLE] if forge else []), CUSTOM_KIND_EXAMPLE]:
         manifests = load([str(path)])
         send(session, manifests, dry_run=False)
-        if path.name.startswith("00-"):
-            _start_nodes(session, processes)
+        if path == POOL_EXAMPLE:
+            start_nodes(session, processes, subnet)
             out()
         failed += [manifest.name for manifest in manifests if not _reaches_state(session, manifest)]
     return failed
 
 
-def _start_nodes(session: Session, processes: Processes) -> None:
+def start_nodes(session: Session, processes: Processes, subnet: int) -> None:
     for plan in NODES:
-        token = session.client.send("POST", paths.TOKENS, {"node": plan.name, "pool": "local"})["token"]
-        processes.start_agent(plan, token)
-    session.client.send("DELETE", paths.item(Target(session.kind("pool"), "default"), session.project))
+        token = session.client.send("POST", paths.TOKENS, {"node": plan.name, "pool": POOL})["token"]
+        session.client.close()  # an agent may take longer to start than the server keeps an idle connection
+        processes.start_agent(plan, subnet, token)
 
 
 def _reaches_state(session: Session, manifest: Manifest) -> bool:
@@ -228,16 +234,18 @@ def print_resources(session: Session) -> None:
 def _print_suggestions(session: Session, address: str, listen: str, *, forge: bool) -> None:
     token = session.client.send("POST", paths.PAGES, {"ttlSeconds": PAGE_SECONDS})["token"]
     checkout = os.environ.get("RMCTL_SERVER") == address
+    examples = EXAMPLES.relative_to(Path.cwd()) if EXAMPLES.is_relative_to(Path.cwd()) else EXAMPLES
     commands = [
+        (f"rmctl apply -f {safe(quote(str(examples / 'bundle.json')))}", "run two more web servers"),
         ("rmctl get resources", "list everything"),
-        ("rmctl why job/ultra-hd/primary/encode", "see what a job waits for"),
+        ("rmctl why job/ultra-hd/primary/encode", "see why a job is pending"),
         ("kill -9 $(rmctl get job/hello/primary/web -o jsonpath={.status.pid})", "crash a job"),
         ("kill -9 $(rmctl server status -o jsonpath={.pid})", "crash the server"),
     ]
     if forge:
         commands.append(("rmctl describe pr acme/site#12", "read how a pull request was merged"))
     out()
-    out("Try this in a second terminal, in the same folder:")
+    out("Try this in a second terminal, in the same directory:")
     out()
     out('  alias rmctl="$PWD/dev rmctl"' if checkout else f"  export RMCTL_SERVER={safe(quote(address))}")
     for line in lines([(command, f"# {purpose}") for command, purpose in commands]):

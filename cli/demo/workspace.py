@@ -1,40 +1,42 @@
-"""The folder and the addresses of the demo, which only one demo on a machine can use at a time."""
+"""The demo's data directory and loopback subnet, neither of which two demos can share."""
 
 from __future__ import annotations
 
 import shutil
 import socket
-import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from rmctl.cli.demo.processes import NODES
 from rmctl.cli.errors import BadEnvironment, CliError
 
-NAME = "\0rmctl-demo"
-"""A socket in the abstract namespace, which the system frees when its process exits."""
-PORTS = (8101, 8201)
-"""The examples serve on these."""
+LOCK_NAME = "\0rmctl-demo"
+"""An abstract socket, which the kernel releases when its process exits."""
+SUBNETS = range(10)
+HTTP_PORT = 7077
+PORTS = (8101, 8201, 8301)
+"""The host ports of the examples."""
 
 
-def claim_workspace(folder: Path) -> socket.socket:
-    """Clears the folder and claims the addresses until the returned socket is closed. Raises CliError."""
+class Workspace(NamedTuple):
+    """The nodes get addresses in 127.0.`subnet`.0/24, and the server's HTTP API listens on `listen`."""
+
+    subnet: int
+    listen: str
+
+
+@contextmanager
+def claim_workspace(folder: Path, subnets: range = SUBNETS) -> Iterator[Workspace]:
+    """Clear the directory, and hold the first subnet that no other demo is using. Raises CliError."""
     check_unused(folder)
-    claim = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        claim.bind(NAME)
-        claim.listen()
-    except OSError:
-        claim.close()
-        both = f"both would serve on {NODES[0].address} to {NODES[-1].address}"
-        problem = f"another demo runs on this machine{_claimant()}: {both}"
-        raise CliError(problem, hint="stop it with Ctrl-C first") from None
-    try:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as lock:
+        subnet = _lock_subnet(lock, subnets)
         clear(folder)
-        _check_ports()
-    except BaseException:
-        claim.close()
-        raise
-    return claim
+        _check_ports(subnet)
+        # Demos that start together would all find the usual port free, so only the first one tries it.
+        yield Workspace(subnet, f"127.0.0.1:{free_port(0 if subnet else HTTP_PORT)}")
 
 
 def check_unused(folder: Path) -> None:
@@ -43,27 +45,26 @@ def check_unused(folder: Path) -> None:
         raise CliError(f"a demo already runs in {folder}", hint="stop it with Ctrl-C first")
 
 
-def _claimant() -> str:
-    """The process id of the other demo in brackets, empty if it has just exited."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as asking:
+def _lock_subnet(lock: socket.socket, subnets: range) -> int:
+    for subnet in subnets:
         try:
-            asking.connect(NAME)
-            pid = struct.unpack("3i", asking.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+            lock.bind(f"{LOCK_NAME}-{subnet}" if subnet else LOCK_NAME)
         except OSError:
-            return ""
-    return f" (process {pid})"
+            continue
+        return subnet
+    raise CliError(f"{len(subnets)} other demos are running on this machine", hint="stop one with Ctrl-C first")
 
 
-def _check_ports() -> None:
-    for plan in NODES:
+def _check_ports(subnet: int) -> None:
+    for address in (plan.address(subnet) for plan in NODES):
         for port in PORTS:
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 try:
-                    probe.bind((plan.address, port))
+                    probe.bind((address, port))
                 except OSError as error:
                     raise CliError(
-                        f"{plan.address}:{port}, on which the examples serve, cannot be used: {error.strerror}"
+                        f"{address}:{port}, on which the examples serve, cannot be used: {error.strerror}"
                     ) from None
 
 
@@ -101,7 +102,7 @@ def _is_locked(lock: Path) -> bool:
     return False
 
 
-def free_port(preferred: int = 7077) -> int:
+def free_port(preferred: int) -> int:
     """This port if it is free, else any."""
     for port in (preferred, 0):
         with socket.socket() as probe:

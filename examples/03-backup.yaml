@@ -1,5 +1,7 @@
-# A primary and a backup in different zones. In each copy the origin stands beside its encoder on the same node.
-# Kill a whole node and the other copy goes on: ask both origins who they are.
+# A primary and a backup replica in different zones. In each replica, the origin server runs on the same node as its
+# encoder. If either node fails, the other replica keeps serving. The demo prints the URLs of both origins.
+#
+#     rmctl get jobs -l rmctl/bundle=channel
 apiVersion: rmctl/v1
 kind: bundle
 metadata:
@@ -7,8 +9,7 @@ metadata:
   annotations:
     rmctl/expect: Ready
 spec:
-  pool: local
-  resiliencePolicy:                       # this is what asks for a backup
+  resiliencePolicy:                       # adds the backup replica
     sameNode: forbid
     sameAz: forbid
   jobs:
@@ -26,10 +27,9 @@ spec:
       parameters:
         bitrate: 6000
       backupParameterOverrides:
-        bitrate: 3000                     # the backup costs less
+        bitrate: 3000                     # the backup encodes at a lower bitrate
       requirements:
-        requiredCapacity: 1
-        onRuntimeFailure: avoidSpare
+        requiredCapacity: 1               # vCPU; the default is 0.1
     - jobName: origin
       coLocateWith: [encode]
       command:
@@ -64,4 +64,3 @@ spec:
       requirements:
         requiredCapacity: 0.5
         requiredHostPorts: [8201/tcp]
-        onRuntimeFailure: avoidSpare

@@ -1,5 +1,7 @@
-# Dormant until somebody wants it: rmctl start standby/primary/report
-# It ends by itself with exit 0, which is completed and no failure.
+# A batch job that stays dormant until you start it. Exit code 0 marks it as completed.
+#
+#     rmctl start standby/report
+#     rmctl logs standby/report
 apiVersion: rmctl/v1
 kind: bundle
 metadata:
@@ -7,11 +9,9 @@ metadata:
   annotations:
     rmctl/expect: Ready=True/Dormant
 spec:
-  pool: local
   jobs:
     - jobName: report
       startMode: manual
       command: [sh, -c, 'echo "report of $(date -u +%FT%TZ)"; df -h . | tail -n 1']
       requirements:
-        requiredCapacity: 0.5
-        onRuntimeFailure: drop
+        onRuntimeFailure: drop            # do not retry after a failure

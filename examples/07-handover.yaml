@@ -1,5 +1,9 @@
-# Counts 1, 2, 3 … without a gap or a repeat, also while it moves to another node: the new instance asks the old one
-# where it has stopped. The lines that it exchanges with its agent are explained in docs/handover.md.
+# A job that counts 1, 2, 3, ... with no gap or duplicate, even across a migration: the new instance resumes from the
+# position at which the old one paused. docs/handover.md describes the messages that it exchanges with its agent.
+#
+#     rmctl migrate counter/count
+#     rmctl logs counter/count --previous --tail 1
+#     rmctl logs counter/count | head -n 1
 apiVersion: rmctl/v1
 kind: bundle
 metadata:
@@ -7,7 +11,6 @@ metadata:
   annotations:
     rmctl/expect: Ready
 spec:
-  pool: local
   jobs:
     - jobName: count
       migrationStrategy: handover
@@ -22,7 +25,7 @@ spec:
           number, running, lines = 1, False, None
           while True:
               try:
-                  if lines is None:                       # at first, and when the agent has restarted
+                  if lines is None:                       # connect at startup and after an agent restart
                       agent = socket.socket(socket.AF_UNIX)
                       agent.connect(os.environ["RM_JOB_SOCKET"])
                       lines = agent.makefile("rw")
@@ -40,6 +43,3 @@ spec:
                   print(number)
                   number += 1
               time.sleep(0.5)
-      requirements:
-        requiredCapacity: 0.1
-        onRuntimeFailure: avoidSpare

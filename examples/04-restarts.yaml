@@ -1,4 +1,7 @@
-# Fails twice, then holds. Each start knows its number, RM_ATTEMPT; each failure is counted and waits a little longer.
+# A job that crashes twice and then stays up. rmctl restarts it with exponential backoff, and passes the attempt number
+# in RM_ATTEMPT.
+#
+#     rmctl logs flaky/worker --previous
 apiVersion: rmctl/v1
 kind: bundle
 metadata:
@@ -6,7 +9,6 @@ metadata:
   annotations:
     rmctl/expect: Ready
 spec:
-  pool: local
   jobs:
     - jobName: worker
       command:
@@ -15,12 +17,10 @@ spec:
         - |
           echo "attempt $RM_ATTEMPT on $RM_NODE_ADDRESS"
           if [ "$RM_ATTEMPT" -le 2 ]; then
-              echo "the upstream does not answer" >&2
+              echo "the upstream is not responding" >&2
               exit 3
           fi
           echo "connected"
           exec tail -f /dev/null
       requirements:
-        requiredCapacity: 0.5
-        onRuntimeFailure: avoidSpare
-        maxRestartsPerHour: 6             # one more than this in an hour ends the bundle
+        maxRestartsPerHour: 6             # a seventh failure within an hour marks the bundle as broken
