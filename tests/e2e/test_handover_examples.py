@@ -23,7 +23,7 @@ PROGRAMS = {block.argument: block.text for block in BLOCKS}
 
 
 def demo_command() -> list[str]:
-    document = YAML(typ="safe", pure=True).load((ROOT / "cli" / "examples" / "60-counter.yaml").read_text())
+    document = YAML(typ="safe", pure=True).load((ROOT / "examples" / "07-handover.yaml").read_text())
     command: list[str] = document["spec"]["jobs"][0]["command"]
     return command
 
