@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from pydantic_core import to_jsonable_python
+
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE, TEMPLATE
 from rmctl.cli.client.session import Session
@@ -12,88 +14,123 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.tables import lines
 from rmctl.cli.views.wire import Document, metadata, namespace, spec
+from rmctl.resources.canonical_json import without
+from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, over_template, pool_of, service_entry, with_defaults
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_entry import JobEntry, Requirements
+from rmctl.resources.kinds.node_service import PROJECT
+from rmctl.resources.merge import without_nulls
 from rmctl.resources.registry import BY_NAME
 
 DEFAULT = "default"
 NOT_FOUND = 404
-NOT_OF_AN_ENTRY = ("images",)
-"""Fields of a template that a job entry does not have."""
+Row = tuple[str, Any, str]
+"""The path of a value, the value, and its source. The source is empty for a value of the spec itself."""
 
 
-class Sourced(NamedTuple):
-    """The spec with all defaults, and a function from a path to the source of its value."""
+class Specs(NamedTuple):
+    """A spec with only the fields that were applied, and with all defaults."""
 
+    given: Document
     whole: Document
-    source: Callable[[str], str]
 
 
 def effective_lines(session: Session, document: Document) -> list[str]:
-    """Path, value and source, one line a value. The source is empty for a value of the spec itself."""
-    kind = BY_NAME.get(str(document.get("kind")))
-    if kind is None:
+    """Path, value and source, one line per value."""
+    kind = str(document.get("kind"))
+    if kind not in BY_NAME:
         return []
-    sourced = {"bundle": _of_bundle, "job": _of_job}.get(kind.name, _alone)(session, document)
-    whole = kind.spec.model_validate(sourced.whole).model_dump(mode="json", by_alias=True)
-    return lines([(path, _text(value), sourced.source(path)) for path, value in leaves(whole, "spec")])
+    specs = _specs(kind, spec(document))
+    rows = ROWS[kind](session, document, specs) if kind in ROWS else _own_rows(specs)
+    return lines([(path, _text(value), source) for path, value, source in rows])
 
 
-def _alone(_session: Session, document: Document) -> Sourced:
-    given = dict(leaves(spec(document), "spec"))
-    return Sourced(spec(document), lambda path: "" if path in given else DEFAULT)
+def _specs(kind: str, document: Document) -> Specs:
+    parsed = BY_NAME[kind].spec.model_validate(document)
+    given = parsed.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
+    return Specs(given, parsed.model_dump(mode="json", by_alias=True))
 
 
-def _of_bundle(session: Session, bundle: Document) -> Sourced:
-    """Merges each entry over its template: fields as a whole, env by name."""
-    asked = spec(bundle)
-    given = dict(leaves(asked, "spec"))
-    entries, templates = [], []
-    for entry in asked.get("jobs") or ():
-        name = str(entry.get("template") or entry.get("jobName"))
-        template = _found(session, TEMPLATE.name, name, namespace(bundle))
-        entries.append(_over(template, entry))
-        templates.append(f"template/{name}")
-    merged = {**asked, "jobs": entries}
-    known = dict(leaves(merged, "spec"))
+def _own_rows(specs: Specs, *left_out: str) -> list[Row]:
+    given = dict(leaves(specs.given, "spec"))
+    whole = leaves(without(specs.whole, *left_out), "spec")
+    return [(path, value, "" if path in given else DEFAULT) for path, value in whole]
+
+
+def _bundle_rows(session: Session, bundle: Document, specs: Specs) -> list[Row]:
+    rows = _own_rows(specs, "jobs")
+    for index, entry in enumerate(specs.given["jobs"]):
+        root, name = f"spec.jobs[{index}]", entry.get("template") or entry["jobName"]
+        template = _find_spec(session, TEMPLATE.name, name, namespace(bundle))
+        source = _entry_source(root, entry, _inherited(root, entry, template), name)
+        rows += [(path, value, source(path)) for path, value in leaves(_whole_entry(entry, template), root)]
+    return rows
+
+
+def _service_rows(session: Session, service: Document, specs: Specs) -> list[Row]:
+    root, entry = "spec.job", service_entry(metadata(service)["name"], specs.given["job"])
+    name = entry.get("template") or entry["jobName"]
+    template = _find_spec(session, TEMPLATE.name, name, PROJECT)
+    source = _entry_source(root, specs.given["job"], _inherited(root, entry, template), name)
+    shown = {*specs.whole["job"], *template}
+    job = {field: value for field, value in _whole_entry(entry, template).items() if field in shown}
+    return _own_rows(specs, "job") + [(path, value, source(path)) for path, value in leaves(job, root)]
+
+
+def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
+    """A job's spec is already merged, so its owner and its template are read to find the sources."""
+    parsed = JobSpec.model_validate(specs.given)
+    kind, name = "node-service" if parsed.node_service else BUNDLE.name, parsed.template or parsed.job_name
+    owner = _find_spec(session, kind, parsed.bundle, namespace(job))
+    template = _find_spec(session, TEMPLATE.name, name, namespace(job))
+    entry = next((one for one in owner.get("jobs", ()) if one["jobName"] == parsed.entry), {})
+    asked = owner.get("job", entry).get("requirements", {})
+    entry = service_entry(parsed.bundle, owner["job"]) if "job" in owner else entry
+    inherited = _inherited("spec", entry, template)
+    stated = dict(leaves(specs.given, "spec"))
+    if owner:
+        omitted = {f"spec.requirements.{field}" for field in DEFAULT_REQUIREMENTS if field not in asked} - {*inherited}
+        if "pool" not in owner and pool_of(kind, owner) == parsed.pool:
+            omitted.add("spec.pool")
+        stated = without(stated, *omitted)
 
     def source(path: str) -> str:
-        if path in given:
-            return ""
-        index = path.removeprefix("spec.jobs[").partition("]")[0]
-        return templates[int(index)] if path in known and index.isdecimal() else DEFAULT
-
-    return Sourced(merged, source)
-
-
-def _of_job(session: Session, job: Document) -> Sourced:
-    asked = spec(job)
-    given = dict(leaves(asked, "spec"))
-    owner = str(asked.get("bundle"))
-    bundle = _found(session, BUNDLE.name, owner, namespace(job))
-    entry: Document = next(
-        (entry for entry in bundle.get("jobs") or () if entry.get("jobName") == asked.get("jobName")), {}
-    )
-    name = str(asked.get("template") or asked.get("jobName"))
-    template = _found(session, TEMPLATE.name, name, namespace(job))
-
-    def source(path: str) -> str:
-        if path not in given:
+        if path not in stated:
             return DEFAULT
-        field, _, rest = path.removeprefix("spec.").partition(".")
-        inside = field == "env" and rest not in (entry.get("env") or {})
-        of_template = field in template and (field not in entry or inside)
-        return f"template/{name}" if of_template else f"bundle/{owner}"
+        file = next((file for file in parsed.files if path.startswith(f"spec.files.{file}.")), None)
+        of_template = path in inherited if file is None else parsed.files[file].template is not None
+        return f"template/{name}" if of_template else f"{kind}/{parsed.bundle}"
 
-    return Sourced(asked, source)
-
-
-def _over(template: Document, entry: Document) -> Document:
-    given = {field: value for field, value in template.items() if field not in NOT_OF_AN_ENTRY}
-    env = {**(given.get("env") or {}), **(entry.get("env") or {})}
-    return {**given, **entry, **({"env": env} if env else {})}
+    return [(path, value, source(path)) for path, value in leaves(specs.whole, "spec")]
 
 
-def _found(session: Session, kind: str, name: str, project: str) -> Document:
-    """The spec of a resource, empty if it does not exist."""
+ROWS = {"bundle": _bundle_rows, "node-service": _service_rows, "job": _job_rows}
+
+
+def _whole_entry(entry: Document, template: Document) -> Document:
+    """An entry with the values of its template, and all defaults that its jobs get."""
+    merged = with_defaults(over_template(entry, without(template, "images")))
+    whole = JobEntry.model_validate(merged).model_dump(mode="json", by_alias=True)
+    optional = {field.alias: field.default for field in Requirements.model_fields.values() if not field.is_required()}
+    if whole["count"] > 1:
+        optional["essential"] = False
+    stated = without_nulls(whole["requirements"])
+    return {**whole, "requirements": {**whole["requirements"], **to_jsonable_python(optional), **stated}}
+
+
+def _inherited(root: str, entry: Document, template: Document) -> set[str]:
+    """The paths of the values that an entry takes from its template."""
+    own = {path for path, _ in leaves(entry, root)}
+    return {path for path, _ in leaves(over_template(entry, template), root)} - own
+
+
+def _entry_source(root: str, given: Document, inherited: set[str], template: str) -> Callable[[str], str]:
+    own = dict(leaves(given, root))
+    return lambda path: "" if path in own else f"template/{template}" if path in inherited else DEFAULT
+
+
+def _find_spec(session: Session, kind: str, name: str, project: str) -> Document:
+    """The applied fields of a resource's spec; empty if it does not exist."""
     target = Target(session.kind(kind), name)
     try:
         found = session.client.get(paths.item(target, project or session.project))
@@ -101,7 +138,7 @@ def _found(session: Session, kind: str, name: str, project: str) -> Document:
         if error.code != NOT_FOUND:
             raise
         return {}
-    return spec(found) if metadata(found).get("deletionTimestamp") is None else {}
+    return _specs(kind, spec(found)).given if metadata(found).get("deletionTimestamp") is None else {}
 
 
 def leaves(value: Any, path: str) -> list[tuple[str, Any]]:

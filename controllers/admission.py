@@ -106,7 +106,7 @@ def expected(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expected, ..
 
 
 def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
-    problems = _pool("spec.pool", spec.pool, lookups) + _name_of_service(ref, lookups)
+    problems = _own_pool(spec, lookups) + _name_of_service(ref, lookups)
     if spec.resilience_policy is not None:
         problems += _pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
     try:
@@ -133,7 +133,7 @@ def _node_service(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
         return [FieldError("kind", NOT_ENABLED, ENABLE, code="experimentalNotEnabled")]
     twin = Ref("bundle", ref.name, PROJECT)
     pools = [spec.pool] if spec.pool is not None else sorted(lookups.pools())
-    problems = _pool("spec.pool", spec.pool, lookups) + _tiers(spec, pools, lookups)
+    problems = _own_pool(spec, lookups) + _tiers(spec, pools, lookups)
     if lookups.stored(twin) is not None:
         problems.append(FieldError("metadata.name", f"{twin} in project {PROJECT} has this name, and its jobs too"))
     template = lookups.template(PROJECT, template_name(ref.name, spec))
@@ -323,6 +323,17 @@ def _patience(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
         return []
     problem = f"must be at least {LEAST}: {held[0]} has onDisconnect `stop`, which needs {MARGIN} before a node is lost"
     return [FieldError("spec.disconnect.lostSeconds", problem, "")]
+
+
+def _own_pool(spec: BundleSpec | NodeServiceSpec, lookups: Lookups) -> list[FieldError]:
+    """A manifest that omits `pool` never mentions the missing pool, so the error says where its name comes from."""
+    problems = _pool("spec.pool", spec.pool, lookups)
+    if not problems or "pool" in spec.model_fields_set:
+        return problems
+    create = f"create the pool: rmctl init pool {spec.pool} | rmctl apply -f -"
+    pools = ", ".join(sorted(lookups.pools()))
+    hint = f"set spec.pool to one of {pools}, or {create}" if pools else create
+    return [FieldError("spec.pool", f'not set, and the default pool "{spec.pool}" does not exist', hint)]
 
 
 def _pool(path: str, name: str | None, lookups: Lookups) -> list[FieldError]:

@@ -10,10 +10,11 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, fingerprint, without
+from rmctl.resources.defaults import over_template, with_defaults
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_entry import JobEntry, host_port, member_name
+from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
 from rmctl.resources.kinds.job_files import JobFile, digest_of, filled_texts, nesting_problem, stored
 from rmctl.resources.kinds.job_references import JobReference, job_references
 from rmctl.resources.kinds.template import TemplateSpec
@@ -148,27 +149,18 @@ def another_run(now: JobSpec, wanted: JobSpec, run: str = "") -> bool:
 
 
 def _merged(entry: JobEntry, template: TemplateSpec | None) -> Document:
-    """Merge an entry over its template. Fields of the entry replace those of the template.
-
-    `env` and `files` are merged by name.
-    """
-    given = (
-        {}
-        if template is None
-        else template.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
-    )
-    own = entry.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
-    document = {**given, **without(own, *RULES)}
-    env = {**given.get("env", {}), **own.get("env", {})}
+    """An entry merged over its template, with the default requirements, its images, and its files by digest."""
+    given = {} if template is None else _as_given(template, _template(entry))
+    document = with_defaults(over_template(without(_as_given(entry), *RULES), given))
     images = [*given.get("images", ()), *filter(None, [document.get("image")])]
-    files = {} if template is None else {path: stored(one, _template(entry)) for path, one in template.files.items()}
-    files |= {path: stored(one) for path, one in entry.files.items()}
-    return {
-        **without(document, "files"),
-        **({"env": env} if env else {}),
-        **({"images": list(dict.fromkeys(images))} if images else {}),
-        **({"files": {path: _written(one) for path, one in files.items()}} if files else {}),
-    }
+    return {**document, **({"images": list(dict.fromkeys(images))} if images else {})}
+
+
+def _as_given(work: GivenWork, template: str | None = None) -> Document:
+    """The fields that an entry or a template sets, with its files in the form that jobs store."""
+    document = work.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True, exclude={"files"})
+    files = {path: _written(stored(source, template)) for path, source in work.files.items()}
+    return {**document, **({"files": files} if files else {})}
 
 
 def _template(entry: JobEntry) -> str:
@@ -224,7 +216,7 @@ def _job(
         return None
     overrides = merged.get("backupParameterOverrides", {}) if backup else {}
     parameters = {**merged.get("parameters", {}), **overrides}
-    requirements = dict(merged.get("requirements", {}))
+    requirements = dict(merged["requirements"])
     if backup and spec.resilience_policy is not None and not spec.resilience_policy.essential:
         requirements["essential"] = False
     document: Document = {

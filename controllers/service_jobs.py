@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from rmctl.controllers.expansion import Expected, expand
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.defaults import DEFAULT_POOL, service_entry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.node_service import NEVER_DROPPED, NodeServiceSpec
@@ -36,11 +37,9 @@ def expand_service(name: str, spec: NodeServiceSpec, templates: Mapping[str, Tem
 def bundle_of(name: str, spec: NodeServiceSpec) -> BundleSpec:
     """A bundle with the same job, to which the same rules apply."""
     given = spec.job.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
-    entry = {**given, "jobName": name, "restartOn": "always"}
-    if "requirements" in entry:
-        entry["requirements"] = {"onRuntimeFailure": "avoidSpare", **entry["requirements"]}
+    entry = service_entry(name, given)
     restarted = {} if spec.restarted_at is None else {"restartedAt": rfc3339(spec.restarted_at)}
-    return BundleSpec.model_validate({"pool": spec.pool or "default", "jobs": [entry], **restarted})
+    return BundleSpec.model_validate({"pool": spec.pool or DEFAULT_POOL, "jobs": [entry], **restarted})
 
 
 def in_service(error: FieldError) -> FieldError:

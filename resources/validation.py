@@ -156,7 +156,7 @@ def _field_error(model: type[BaseModel], error: ErrorDetails, fields: Sequence[i
         case "extra_forbidden":
             return _unknown_field(model, fields, where)
         case "missing":
-            return FieldError(where, "required", _required_hint(where))
+            return FieldError(where, "required")
         case "literal_error":
             return _choice_error(where, value, str(context["expected"]))
         case "value_error":
@@ -293,10 +293,4 @@ def _choice_error(where: str, value: object, expected: str) -> FieldError:
         return FieldError(where, f"expected one of {listed}, got {spelled(value)}")
     near = difflib.get_close_matches(value, choices, n=1, cutoff=0.5)
     guess = f" (did you mean {near[0]}?)" if near else ""
-    return FieldError(where, f'"{value}" is not one of {listed}{guess}', _required_hint(where))
-
-
-def _required_hint(where: str) -> str:
-    if where.endswith("onRuntimeFailure"):
-        return "most jobs want avoidSpare (start again, leave warm spares alone)"
-    return ""
+    return FieldError(where, f'"{value}" is not one of {listed}{guess}')

@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
+from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
@@ -39,7 +40,7 @@ class BundleSpec(Spec):
     """Jobs that belong together, run as a primary and, when asked for, as a backup copy elsewhere."""
 
     refused_fields: ClassVar[Mapping[str, str]] = REFUSED_FIELDS
-    pool: Annotated[Text, Field(min_length=1)]
+    pool: Annotated[Text, Field(min_length=1)] = DEFAULT_POOL
     on_launch: Literal["avoidSpare", "allowSpare"] = "avoidSpare"
     override_reservation: Bool = False
     start_date_time: Timestamp | None = None

@@ -278,8 +278,7 @@ class Requirements(Frozen):
 
 
 class PartialRequirements(Frozen):
-    """The resources that a job needs, and the handling of its failures. Capacity in vCPU. Every job needs
-    requiredCapacity and onRuntimeFailure, from its bundle or from its template."""
+    """The resources that a job needs, and the handling of its failures. Capacity in vCPU."""
 
     required_capacity: Vcpu | None = None
     required_cores: Cores | None = None

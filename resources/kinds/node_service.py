@@ -8,6 +8,7 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
 from rmctl.resources.model import Frozen, Int, Text, Timestamp
@@ -59,8 +60,10 @@ class NodeServiceSpec(Spec):
         "node": 'spec.nodes selects the nodes by their labels, as in nodes: "disk=ssd"',
         **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), OTHERS),
     }
-    pool: Annotated[Text, Field(min_length=1)] | None = None
     pools: Literal["all"] | None = None
+    pool: Annotated[Text, Field(min_length=1)] | None = Field(
+        default_factory=lambda given: pool_of("node-service", given) or None
+    )
     tiers: tuple[Text, ...] = ()
     """Tiers of the pool; none means all."""
     nodes: Annotated[Text, AfterValidator(valid_selector)] = ""
@@ -71,9 +74,17 @@ class NodeServiceSpec(Spec):
     """Set by `rmctl restart`."""
     job: ServiceJob
 
+    @model_validator(mode="before")
+    @classmethod
+    def _null_pool_is_omitted(cls, document: object) -> object:
+        """Otherwise `pool: null` would select every pool until the spec is stored without its nulls."""
+        if isinstance(document, dict) and document.get("pool") is None:
+            return {name: value for name, value in document.items() if name != "pool"}
+        return document
+
     @model_validator(mode="after")
     def _one_way_to_name_pools(self) -> NodeServiceSpec:
-        if (self.pool is None) == (self.pools is None):
+        if self.pool is not None and self.pools is not None:
             raise ValueError("expected either pool: NAME or pools: all")
         return self
 

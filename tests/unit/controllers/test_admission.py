@@ -173,8 +173,6 @@ def test_what_neither_entry_nor_template_gives_is_required():
     entry = {"jobName": "encode", "requirements": {}}
     assert sorted(problems("bundle", {"pool": "local", "jobs": [entry]})) == [
         ("spec.jobs[0].command", 'required (no template "encode" gives one)'),
-        ("spec.jobs[0].requirements.onRuntimeFailure", "required"),
-        ("spec.jobs[0].requirements.requiredCapacity", "required"),
     ]
 
 
@@ -189,7 +187,9 @@ def test_a_template_named_like_the_job_completes_it():
 def test_a_template_of_another_project_completes_nothing():
     whole = {key: value for key, value in an_entry().items() if key != "jobName"}
     known = Known(templates={("other", "encode"): whole})
-    assert len(problems("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]}, known)) == 3
+    assert problems("bundle", {"pool": "local", "jobs": [{"jobName": "encode"}]}, known) == [
+        ("spec.jobs[0].command", 'required (no template "encode" gives one)')
+    ]
 
 
 def test_a_template_named_explicitly_must_exist():

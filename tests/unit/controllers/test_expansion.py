@@ -127,7 +127,6 @@ def test_what_nobody_gives_is_told_with_its_field() -> None:
     entry = {"jobName": "encode", "requirements": {"onRuntimeFailure": "avoidSpare"}}
     assert problems(spec(entry, resiliencePolicy={})) == [
         ("spec.jobs[0].command", 'required (no template "encode" gives one)'),
-        ("spec.jobs[0].requirements.requiredCapacity", "required"),
     ]
 
 

@@ -17,6 +17,8 @@ SPEC = {"pools": "all", "job": JOB}
     ("fields", "node", "selected"),
     [
         ({}, ("local", "own", {}), True),
+        ({"pools": None}, ("default", "own", {}), True),
+        ({"pools": None, "pool": None}, ("other", "own", {}), False),
         ({"pools": None, "pool": "local"}, ("local", "own", {}), True),
         ({"pools": None, "pool": "local"}, ("other", "own", {}), False),
         ({"tiers": ["own", "spot"]}, ("local", "spot", {}), True),
@@ -34,7 +36,6 @@ def test_nodes_are_selected_by_pool_tier_and_labels(fields, node, selected):
     ("fields", "line"),
     [
         ({"lifecycle": "lazy"}, 'spec.lifecycle: "lazy" is not one of eager'),
-        ({"pools": None}, "spec: expected either pool: NAME or pools: all"),
         ({"pool": "local"}, "spec: expected either pool: NAME or pools: all"),
         ({"nodes": "disk in ssd"}, "spec.nodes: column 9: expected"),
         ({"update": {"maxUnavailable": 0}}, "spec.update.maxUnavailable: must be >= 1, got 0"),

@@ -1,0 +1,130 @@
+"""A bundle or node service may omit its pool, its capacity and its failure policy."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.cli.main import main
+from tests.support.cli_runs import Ran
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
+
+SHORT = """\
+apiVersion: rmctl/v1
+kind: bundle
+metadata: {name: NAME}
+spec:
+  jobs:
+    - jobName: web
+      command: [sleep, "1000"]
+"""
+Rmctl = Callable[..., Ran]
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[Fleet]:
+    with a_fleet() as found:
+        settings = found.folder / "server.toml"
+        settings.write_text("experimental.nodeServices = true\n")
+        found.server("--config", str(settings))
+        found.agent("node-s", "--capacity", "4")
+        yield found
+
+
+@pytest.fixture
+def rmctl(fleet: Fleet, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Rmctl:
+    """Runs the CLI in this process; `manifest` is passed with -f."""
+    monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+    def run(*words: str, manifest: str = "", code: int = 0) -> Ran:
+        (tmp_path / "manifest.yaml").write_text(manifest)
+        file = ("-f", str(tmp_path / "manifest.yaml")) if manifest else ()
+        ran = Ran(main(["--server", f"unix://{fleet.folder}/rmctl.sock", *words, *file]), *capsys.readouterr())
+        assert ran.code == code, ran
+        return ran
+
+    return run
+
+
+def short(name: str) -> str:
+    return SHORT.replace("NAME", name)
+
+
+def a_manifest(kind: str, name: str, **spec: Any) -> str:
+    return json.dumps({"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+
+
+def read(rmctl: Rmctl, target: str) -> dict[str, Any]:
+    return json.loads(rmctl("get", target, "-o", "json").out)
+
+
+def effective(rmctl: Rmctl, target: str, *fields: str) -> list[list[str]]:
+    """The value and source of each field."""
+    rows = [re.split(r"  +", line.strip()) for line in rmctl("describe", "--effective", target).out.splitlines()]
+    return [next(row[1:] for row in rows if row[0].startswith("spec.") and row[0].endswith(field)) for field in fields]
+
+
+def test_the_short_manifest_runs_and_is_stored_as_written(rmctl: Rmctl) -> None:
+    rmctl("validate", manifest=short("hello"))
+    assert "node-s" in rmctl("plan", manifest=short("hello")).out
+    rmctl("apply", "--wait", manifest=short("hello"))
+
+    assert read(rmctl, "bundle/hello")["spec"] == {"jobs": [{"jobName": "web", "command": ["sleep", "1000"]}]}
+    job = read(rmctl, "job/hello/primary/web")
+    assert (job["status"]["phase"], job["spec"]["pool"]) == ("running", "default")
+    assert job["spec"]["requirements"] == {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
+    assert rmctl("diff", manifest=short("hello")).out == ""
+    for target in ("bundle/hello", "job/hello/primary/web"):
+        assert effective(rmctl, target, ".pool", ".requiredCapacity", ".onRuntimeFailure", ".essential") == [
+            [value, "default"] for value in ("default", "0.1", "avoidSpare", "true")
+        ]
+    assert re.search(r"^Pool +default ", rmctl("describe", "bundle/hello").out, re.MULTILINE)
+    assert "bundle/hello" in rmctl("delete", "pool/default", code=5).err
+
+
+def test_stating_a_default_and_omitting_it_again_restarts_nothing(rmctl: Rmctl) -> None:
+    def instance() -> str:
+        until(
+            lambda: (one := read(rmctl, "bundle/same"))["status"]["observedGeneration"] == one["metadata"]["generation"]
+        )
+        return str(read(rmctl, "job/same/primary/web")["status"]["instanceId"])
+
+    rmctl("apply", "--wait", manifest=short("same"))
+    first = instance()
+    requirements = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
+    patch = {"spec": {"pool": "default", "jobs": [{"jobName": "web", "requirements": requirements}]}}
+    rmctl("patch", "bundle/same", "--type", "strategic", "-p", json.dumps(patch))
+    assert (read(rmctl, "bundle/same")["spec"]["pool"], instance()) == ("default", first)
+    rmctl("undo", "bundle/same")
+    assert ("pool" in read(rmctl, "bundle/same")["spec"], instance()) == (False, first)
+
+
+def test_a_template_wins_over_a_default_even_if_the_entry_has_requirements(rmctl: Rmctl) -> None:
+    rmctl("apply", manifest=a_manifest("template", "big", requirements={"requiredCapacity": 0.7, "requiredCores": 1}))
+    entry = {"jobName": "big", "command": ["true"], "startMode": "manual", "requirements": {"requiredMemoryMiB": 8}}
+    rmctl("apply", "--wait", manifest=a_manifest("bundle", "merged", jobs=[entry]))
+
+    fields = (".requiredCapacity", ".onRuntimeFailure", ".requiredCores", ".requiredMemoryMiB")
+    inherited = [["0.7", "template/big"], ["avoidSpare", "default"], ["0", "default"]]
+    assert effective(rmctl, "bundle/merged", *fields) == [*inherited, ["8"]]
+    assert effective(rmctl, "job/merged/primary/big", *fields) == [*inherited, ["8", "bundle/merged"]]
+
+
+def test_a_node_service_gets_the_same_defaults(rmctl: Rmctl) -> None:
+    rmctl("apply", manifest=a_manifest("template", "ship", command=["sleep", "1000"]))
+    rmctl("apply", "--wait", manifest=a_manifest("node-service", "ship", job={}))
+
+    for target in ("node-service/ship", "job/ship/primary/node-s"):
+        assert effective(rmctl, target, ".pool", ".requiredCapacity", ".onRuntimeFailure", ".command") == [
+            ["default", "default"],
+            ["0.1", "default"],
+            ["avoidSpare", "default"],
+            ["[sleep, 1000]", "template/ship"],
+        ]
