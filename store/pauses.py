@@ -9,6 +9,7 @@ from typing import Any
 
 from sqlalchemy import bindparam, select
 
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store.db import meta
@@ -68,7 +69,9 @@ def paused_with(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
     if resource.ref.kind == "pool":
         rows = tx.execute(_members).all()
         return tuple(
-            Ref(row.kind, row.name, row.project) for row in rows if json.loads(row.spec).get("pool") == resource.name
+            Ref(row.kind, row.name, row.project)
+            for row in rows
+            if pool_of(row.kind, json.loads(row.spec)) == resource.name
         )
     return tuple(Ref(row.kind, row.name, row.project) for row in tx.execute(_owned, {"o": resource.uid}))
 

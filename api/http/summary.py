@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.durations import format_age as short
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant
@@ -177,7 +178,7 @@ def _summarize_node(node: Document, state: Ready, _now: float, tiers: Tiers) -> 
 def _summarize_bundle(bundle: Document, state: Ready, now: float, _tiers: Tiers) -> tuple[str, str]:
     at = moment(_status(bundle).get("deleteAt"))
     ends = "" if at is None else f"; deleted in {format_duration(max(at - now, 0))}"
-    return str((bundle.get("spec") or {}).get("pool") or ""), state.message.removeprefix("is stopped: ") + ends
+    return pool_of("bundle", bundle.get("spec") or {}), state.message.removeprefix("is stopped: ") + ends
 
 
 def _summarize_reservation(reservation: Document, state: Ready, _now: float, _tiers: Tiers) -> tuple[str, str]:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from rmctl.cli.output.sizes import KIB, size_of
 from rmctl.cli.views import moves, peers
 from rmctl.cli.views.wire import Document, World, format_number, integer, metadata, spec, status, time_of_day
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_price, format_spend
 from rmctl.resources.records.exits import signal_name
@@ -103,7 +104,7 @@ def _node_service(service: Document, _world: World) -> list[Pair]:
     running, updated = integer(found.get("running")), integer(found.get("updated"))
     return [
         ("Generation", _generation(service)),
-        ("Pools", str(asked.get("pool") or asked.get("pools") or "-")),
+        ("Pools", pool_of("node-service", asked) or "all"),
         ("Tiers", ", ".join(map(str, asked.get("tiers") or ())) or "all"),
         ("Nodes", str(asked.get("nodes") or "all")),
         ("Running", f"{running} of {integer(found.get('desired'))}, {updated} with the present version"),
@@ -123,7 +124,7 @@ def _bundle(bundle: Document, _world: World) -> list[Pair]:
     pairs = [
         ("Generation", _generation(bundle)),
         ("State", str(found.get("state", "-"))),
-        ("Pool", str(asked.get("pool", "-"))),
+        ("Pool", pool_of("bundle", asked)),
         ("Copies", "primary and backup" if policy is not None else "primary only"),
     ]
     rollout = found.get("rollout") or {}

@@ -284,7 +284,6 @@ FIELDS: list[tuple[str, object, str]] = [
     ("requirements.requiredCapacity", 0.0000001, "requiredCapacity: at most three decimals"),
     ("requirements.requiredCapacity", 1e30, "requiredCapacity: must be <= 100000"),
     ("requirements.requiredCapacity", "2 cores", "requiredCapacity: expected a number, got text"),
-    ("requirements.requiredCapacity", None, "spec.jobs[0].requirements.requiredCapacity: required"),
     *(
         ("requirements.requiredMemoryMiB", amount, "requiredMemoryMiB: expected an integer, got text")
         for amount in ("1.5.Gi", "10XB", "9e99Gi", "-1Mi")

@@ -178,14 +178,11 @@ def test_a_document_named_twice_is_refused(served):
     assert causes(answer) == [(2, "", "bundle/ch-1: defined twice (documents 1 and 3)")]
 
 
-def test_what_templates_do_not_complete_is_refused_with_the_cure(served):
+def test_what_templates_do_not_complete_is_refused(served):
     answer = served.apply(a_document(spec={"pool": "local", "jobs": [{"jobName": "encode", "requirements": {}}]}))
     assert set(causes(answer)) == {
         (0, "spec.jobs[0].command", 'required (no template "encode" gives one)'),
-        (0, "spec.jobs[0].requirements.requiredCapacity", "required"),
-        (0, "spec.jobs[0].requirements.onRuntimeFailure", "required"),
     }
-    assert answer.json()["details"]["hint"] == "most jobs want avoidSpare (start again, leave warm spares alone)"
 
 
 def test_a_dry_run_takes_the_same_way_and_stores_nothing(served):

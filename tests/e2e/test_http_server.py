@@ -140,7 +140,7 @@ def test_openapi_has_what_kubectl_looks_for(served):
     assert patch["x-kubernetes-group-version-kind"] == {"group": "rmctl", "version": "v1", "kind": "bundle"}
     assert {"fieldValidation", "dryRun", "fieldManager"} <= {one["name"] for one in patch["parameters"]}
     spec = document["components"]["schemas"]["rmctl.v1.bundle.spec"]
-    assert (spec["required"], spec["properties"]["priority"]["maximum"]) == (["pool", "jobs"], 1000)
+    assert (spec["required"], spec["properties"]["priority"]["maximum"]) == (["jobs"], 1000)
 
 
 def test_kubectl_gets_tables(served):

@@ -23,6 +23,7 @@ from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.services import Explanation
 from rmctl.api.http.summary import condition, fixed_tiers, moment, ready
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.kinds.pool import Pool
@@ -215,9 +216,10 @@ def _ready_since(document: Document) -> float:
 def _facts(document: Document, named: Sequence[Named]) -> tuple[Fact, ...]:
     """What people look up most: where it is, what it asks for, and how it is labelled."""
     spec, status, metadata = document.get("spec") or {}, document.get("status") or {}, document["metadata"]
+    pool = pool_of(document["kind"], spec)
     found = [
         Fact(kind.capitalize(), str(name), address(kind, str(name)))
-        for kind, name in (("node", status.get("node") or spec.get("node")), ("pool", spec.get("pool")))
+        for kind, name in (("node", status.get("node") or spec.get("node")), ("pool", pool))
         if name and kind != document["kind"]
     ]
     found += [Fact(column.title, column.read(document)) for column in named]

@@ -16,6 +16,7 @@ from sys import intern
 from typing import Any, NamedTuple
 
 from rmctl.api.http.summary import moment
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records import progress
 from rmctl.resources.records.messages import on_one_line
@@ -197,7 +198,7 @@ def line_of(row: Any) -> Line:
         stalled=conditions.get("Stalled", {}).get("status") == "True",
         down=conditions.get("Available", {}).get("status") == "False",
         node=_text(status.get("node")) or (_text(spec.get("node")) if row.kind in ("drain", "interruption") else ""),
-        pool=_text(spec.get("pool")),
+        pool=_text(pool_of(row.kind, spec)),
         tier=_text(spec.get("tier")),
         restarts=_restarts(status.get("restarts")),
         created_at=row.created_at,

@@ -11,6 +11,7 @@ from rmctl.api.http.problems import Problem, conflict, forbidden, stale
 from rmctl.api.http.queries import Validation
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, job_key, people
@@ -143,7 +144,7 @@ def _users_of_pool(tx: Tx, pool: str) -> list[str]:
             continue
         for resource in resources.list_all(tx, kind.name):
             policy = resource.document.get("resiliencePolicy") or {}
-            if pool in (resource.document.get("pool"), policy.get("pool")):
+            if pool in (pool_of(kind.name, resource.document), policy.get("pool")):
                 users.append(str(resource.ref))
     return users
 

@@ -355,7 +355,7 @@ def test_a_schema_says_what_the_examples_are(rmctl: Rmctl) -> None:
     whole = json.loads(rmctl("schema").out)
     assert [one["$ref"] for one in whole["oneOf"]][:3] == ["#/$defs/pool", "#/$defs/node", "#/$defs/interruption"]
     bundle = json.loads(rmctl("schema", "bundle").out)
-    assert bundle["properties"]["spec"]["required"] == ["pool", "jobs"]
+    assert bundle["properties"]["spec"]["required"] == ["jobs"]
     assert "$defs" in bundle
     assert rmctl("schema", "drone").code == 2
 
