@@ -86,7 +86,7 @@ def test_the_short_manifest_runs_and_is_stored_as_written(rmctl: Rmctl) -> None:
             [value, "default"] for value in ("default", "0.1", "avoidSpare", "true")
         ]
     assert re.search(r"^Pool +default ", rmctl("describe", "bundle/hello").out, re.MULTILINE)
-    assert "bundle/hello" in rmctl("delete", "pool/default", code=5).err
+    assert "bundle/hello" in rmctl("delete", "pool/default", code=3).err
 
 
 def test_stating_a_default_and_omitting_it_again_restarts_nothing(rmctl: Rmctl) -> None:
