@@ -52,7 +52,8 @@ def _lock_subnet(lock: socket.socket, subnets: range) -> int:
         except OSError:
             continue
         return subnet
-    raise CliError(f"{len(subnets)} other demos are running on this machine", hint="stop one with Ctrl-C first")
+    problem = f"too many demos are running on this machine: the limit is {len(subnets)}"
+    raise CliError(problem, hint="stop one with Ctrl-C first")
 
 
 def _check_ports(subnet: int) -> None:

@@ -34,9 +34,9 @@ def test_the_import_name_hides_nobody_elses_package(root: str) -> None:
 
 
 def test_every_package_is_imported_as_a_part_of_rmctl() -> None:
-    """Its folder stands in the root, and a link to it in rmctl; the migrations are carried in the same way."""
+    """Its folder stands in the root, and a link to it in rmctl; migrations and examples ship the same way."""
     links = {path.name: str(path.readlink()) for path in (ROOT / "rmctl").iterdir() if path.is_symlink()}
-    assert links == {name: f"../{name}" for name in (*PACKAGES, "migrations") if name != "rmctl"}
+    assert links == {name: f"../{name}" for name in (*PACKAGES, "migrations", "examples") if name != "rmctl"}
 
 
 def test_the_version_stands_in_one_place() -> None:

@@ -1,63 +1,50 @@
-"""The demos from end to end: each example gets where its file expects it, and people read what the golden files say."""
+"""The cloud demo, and demos that share a machine; test_readme.py and test_wheel.py run the main demo."""
 
 from __future__ import annotations
 
-import os
-import re
-import subprocess
-import sys
+import socket
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from rmctl.cli.demo.workspace import NAME, claim_workspace
-
-COMMAND = (sys.executable, "-m", "rmctl", "demo", "--once")
-AGE = re.compile(r"(?<=  )\d+[smh] *(?=  \S)")
-
-
-def demo(folder: Path, *flags: str) -> subprocess.CompletedProcess[str]:
-    """One run with a folder of its own."""
-    return subprocess.run([*COMMAND, *flags, "--data", str(folder)], capture_output=True, text=True, check=False)
+from rmctl.cli.demo.workspace import claim_workspace
+from rmctl.cli.errors import CliError
+from tests.support.demo import run_once
 
 
-def steady(text: str, folder: Path) -> str:
-    """Without what differs from run to run: process ids, ages, the folder, a port."""
-    named = re.sub(r"pid \d+", "pid N", text.replace(str(folder), "FOLDER"))
-    named = re.sub(r"((forge|EC2) ready +http://127.0.0.1:)\d+", r"\1PORT", named)
-    named = re.sub(r"\b(spot-|i-)[0-9a-f]{8,}", r"\1ID", named)
-    return AGE.sub(lambda found: "AGE".ljust(len(found[0])), named)
+@pytest.mark.slow
+def test_the_cloud_demo_launches_instances_for_its_jobs_and_terminates_them(golden: Callable[[str, str], None]) -> None:
+    code, output, errors = run_once("--cloud")
+    assert (code, errors) == (0, "")
+    golden("cli/demo-cloud.txt", output)
 
 
-@pytest.mark.one_of("demos")
-def test_the_demo_brings_every_example_where_its_file_expects_it(
-    tmp_path: Path, golden: Callable[[str, str], None]
-) -> None:
-    ran = demo(tmp_path / "demo")
-    assert (ran.returncode, ran.stderr) == (0, "")
-    golden("cli/demo-once.txt", steady(ran.stdout, tmp_path / "demo"))
+# Each of these tests has subnets of its own, which real demos and tests that run in parallel never take.
 
 
-@pytest.mark.one_of("demos")
-def test_the_cloud_demo_buys_machines_for_its_jobs_and_gives_them_back(
-    tmp_path: Path, golden: Callable[[str, str], None]
-) -> None:
-    ran = demo(tmp_path / "demo", "--cloud")
-    assert (ran.returncode, ran.stderr) == (0, "")
-    golden("cli/demo-cloud.txt", steady(ran.stdout, tmp_path / "demo"))
+def test_a_second_demo_gets_another_subnet(tmp_path: Path) -> None:
+    subnets = range(240, 242)
+    with claim_workspace(tmp_path / "a", subnets) as first, claim_workspace(tmp_path / "b", subnets) as second:
+        assert (first.subnet, second.subnet) == (240, 241)
 
 
-def test_a_second_demo_on_one_machine_says_so_in_one_line(tmp_path: Path) -> None:
-    with claim_workspace(tmp_path / "first"):
-        ran = demo(tmp_path / "second")
-    both = "both would serve on 127.0.0.11 to 127.0.0.13"
-    told = f"rmctl: error: another demo runs on this machine (process {os.getpid()}): {both}"
-    hint = "hint: stop it with Ctrl-C first"
-    assert (ran.returncode, ran.stdout, ran.stderr.splitlines()) == (1, "", [told, hint])
+def test_a_subnet_is_held_until_its_demo_ends(tmp_path: Path) -> None:
+    subnets = range(242, 243)
+    with (
+        claim_workspace(tmp_path / "a", subnets),
+        pytest.raises(CliError, match=r"^too many demos are running on this machine: the limit is 1$"),
+        claim_workspace(tmp_path / "b", subnets),
+    ):
+        pass
+    with claim_workspace(tmp_path / "b", subnets) as again:
+        assert again.subnet == 242
 
 
-def test_the_claim_goes_with_its_holder(tmp_path: Path) -> None:
-    claim_workspace(tmp_path / "a").close()
-    with claim_workspace(tmp_path / "b") as again:
-        assert again.getsockname() == NAME.encode()
+def test_a_port_in_use_is_named(tmp_path: Path) -> None:
+    with (
+        socket.create_server(("127.0.243.12", 8301)),
+        pytest.raises(CliError, match=r"^127\.0\.243\.12:8301, .*: Address already in use$"),
+        claim_workspace(tmp_path / "a", range(243, 244)),
+    ):
+        pass

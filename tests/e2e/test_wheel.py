@@ -1,4 +1,4 @@
-"""The wheel, in a virtual environment of its own: it is whole, and a server, a node and a job run from it."""
+"""A wheel, an sdist and a git URL each install outside the checkout, complete with the examples."""
 
 from __future__ import annotations
 
@@ -7,25 +7,20 @@ import sys
 import sysconfig
 import venv
 import zipfile
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.architecture.tree import ROOT
-from tests.support.fleet import a_fleet
+from tests.support.demo import run_once
 
-BUNDLE = """
-apiVersion: rmctl/v1
-kind: bundle
-metadata: {name: hello}
-spec:
-  pool: default
-  jobs:
-    - jobName: main
-      command: [sh, -c, "echo from the wheel; exec sleep 1000"]
-      requirements: {requiredCapacity: 0.1, onRuntimeFailure: avoidSpare}
+WHERE = """
+from rmctl import cli
+from rmctl.cli.demo.processes import EXAMPLES
+from rmctl.store.db import schema
+print(cli.__file__, schema._own_migrations(), EXAMPLES)
 """
-WHERE = "from rmctl import cli; from rmctl.store.db import schema; print(cli.__file__, schema._own_migrations())"
 NAMES = ("agent", "api", "cli", "controllers", "placement", "resources", "store")
 QUIET = ("-q", "--no-deps", "--no-index", "--no-build-isolation", "--disable-pip-version-check")
 
@@ -42,15 +37,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build("wheel", tmp_path_factory.mktemp("wheel"))
 
 
-@pytest.fixture(scope="module", params=["wheel", "sdist", "git"])
-def programs(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The programs of an environment that holds this package, and borrows the libraries of the tests' own."""
-    source = str(wheel)
-    if request.param == "sdist":
-        source = str(build("sdist", tmp_path_factory.mktemp("sdist")))
-    elif request.param == "git":
-        source = f"git+file://{ROOT}"
-    folder = tmp_path_factory.mktemp("environment")
+def install(source: str, folder: Path) -> Path:
+    """The bin directory of a new environment that has this package, and borrows the tests' dependencies."""
     venv.create(folder, with_pip=True)
     python = folder / "bin" / "python"
     query = [python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
@@ -74,30 +62,49 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_wheel_carries_all_that_a_server_reads(wheel: Path) -> None:
-    """Every file of the packages and the migrations, and nothing of the tests."""
+    """Every file of the packages, the migrations and the examples, and nothing of the tests."""
     names = set(zipfile.ZipFile(wheel).namelist())
     roots = ("resources", "placement", "store", "controllers", "api", "agent", "cli", "rmctl")
-    here = [path for root in (*roots, "migrations") for path in (ROOT / root).rglob("*") if path.is_file()]
+    here = [path for root in (*roots, "migrations", "examples") for path in (ROOT / root).rglob("*") if path.is_file()]
     tree = {str(path.relative_to(ROOT)) for path in here if "__pycache__" not in path.parts}
     wanted = {name if name.startswith("rmctl/") else f"rmctl/{name}" for name in tree}
     extra = {name for name in names if not name.startswith("rmctl_fleet-")} - wanted
     assert (wanted - names, {name for name in extra if not name.startswith("rmctl/")}) == (set(), set())
 
 
-@pytest.mark.one_of("installations")
-def test_every_installation_runs_a_server_a_node_and_a_job_beside_packages_of_the_same_names(
-    programs: Path, project: Path
-) -> None:
-    def python(code: str) -> list[str]:
-        command = [programs / "python", "-c", code]
-        return subprocess.run(command, check=True, capture_output=True, text=True).stdout.split("\n")
+@pytest.mark.slow
+def test_the_wheel_runs_the_examples(wheel: Path, project: Path, golden: Callable[[str, str], None]) -> None:
+    golden("cli/demo-once.txt", run_examples(install(str(wheel), project / "environment")))
 
-    assert [part.startswith(str(programs.parent)) for part in python(WHERE)[0].split()] == [True, True]
-    assert python("import rmctl.testing, store; print(store.OWNER)")[0] == "the project's store"
-    with a_fleet([str(programs / "rmctl")]) as fleet:
-        assert fleet.server().line.startswith("rmctl server ready")
-        fleet.agent("mybox", "--capacity", "2")
-        ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=BUNDLE)
-        assert (ran.code, ran.out) == (0, "bundle/hello created\n"), ran.err
-        assert fleet.rmctl("logs", "hello/main").out == "from the wheel\n"
-        assert fleet.rmctl("version").out.split()[:1] == ["rmctl"]
+
+@pytest.mark.slow
+def test_an_installation_from_git_runs_the_examples(project: Path) -> None:
+    """It installs the last commit, whose output may differ from the working tree's golden file."""
+    output = run_examples(install(f"git+file://{ROOT}", project / "environment"))
+    assert {"bundle/hello", "pull-request/acme/site#12", "text-file/motd"} <= set(output.split())
+
+
+@pytest.mark.slow
+def test_the_sdist_installs_the_same_files_as_the_wheel(wheel: Path, tmp_path: Path) -> None:
+    programs = install(str(build("sdist", tmp_path / "sdist")), tmp_path / "environment")
+    (packages,) = programs.parent.glob("lib/python*/site-packages")
+    with zipfile.ZipFile(wheel) as archive:
+        names = [name for name in archive.namelist() if name.startswith("rmctl/")]
+        assert [name for name in names if (packages / name).read_bytes() != archive.read(name)] == []
+    assert output_of(programs / "rmctl", "version", "--client").split()[:1] == ["rmctl"]
+
+
+def run_examples(programs: Path) -> str:
+    """The output of an installation's demo, which exits with 0 only if every example has reached its expected state."""
+    paths = output_of(programs / "python", "-c", WHERE).split()
+    assert [Path(path).is_relative_to(programs.parent) for path in paths] == [True, True, True]
+    shadowed = output_of(programs / "python", "-c", "import rmctl.testing, store; print(store.OWNER)")
+    assert shadowed == "the project's store\n"
+    assert output_of(programs / "rmctl", "validate", "-f", f"{paths[-1]}/bundle.json") == "bundle/shop is valid\n"
+    code, output, errors = run_once(command=[str(programs / "rmctl")])
+    assert (code, errors) == (0, "")
+    return output
+
+
+def output_of(*command: str | Path) -> str:
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
