@@ -10,12 +10,16 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
+from rmctl.cli.demo.workspace import PORTS
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
 from tests.architecture.tree import ROOT, shown
 
-EXAMPLES = sorted((ROOT / "cli" / "examples").glob("*.yaml"))
+DIRECTORY = ROOT / "examples"
+EXAMPLES = sorted([*DIRECTORY.glob("*.yaml"), DIRECTORY / "bundle.json"])
+CLOUD = sorted(DIRECTORY.glob("11-cloud/*.yaml"))
+AWAITED = sorted(set(DIRECTORY.rglob("*.yaml")) - set(CLOUD))
 DATA = ROOT / "tests" / "data"
 EXPECTATION = re.compile(r"[A-Z]\w*(=(True|False|Unknown))?(/[A-Z]\w*)?")
 
@@ -29,26 +33,37 @@ def bundles() -> dict[str, BundleSpec]:
     return {document["metadata"]["name"]: parse(BundleSpec, document["spec"]) for document in every}
 
 
-@pytest.mark.parametrize("path", [*EXAMPLES, DATA / "seed-fleet.yaml"], ids=shown)
+@pytest.mark.parametrize("path", [*EXAMPLES, *CLOUD, DATA / "seed-fleet.yaml"], ids=shown)
 def test_every_document_is_valid(path: Path) -> None:
     for document in documents(path):
         assert document["apiVersion"] == "rmctl/v1"
         parse(BY_NAME[document["kind"]].spec, document["spec"])
 
 
-@pytest.mark.parametrize("path", EXAMPLES, ids=shown)
+@pytest.mark.parametrize("path", AWAITED, ids=shown)
 def test_every_example_says_what_to_expect(path: Path) -> None:
     for document in documents(path):
         assert EXPECTATION.fullmatch(document["metadata"]["annotations"]["rmctl/expect"])
 
 
-def test_the_examples_share_one_pool_and_no_port_of_a_node() -> None:
-    """Each may be applied on its own once the fleet is there."""
-    ports = [
-        port for spec in bundles().values() for job in spec.jobs for port in job.requirements.required_host_ports or ()
-    ]
-    assert {spec.pool for spec in bundles().values()} == {"local"}
-    assert len(set(ports)) == len(ports)
+def test_the_examples_use_the_default_pool_and_the_ports_that_the_demo_checks() -> None:
+    """No two share a port, so each can be applied whatever else is running."""
+    jobs = [job for spec in bundles().values() for job in spec.jobs if job.requirements]
+    ports = [str(port) for job in jobs for port in job.requirements.required_host_ports or ()]
+    assert {spec.pool for spec in bundles().values()} == {"default"}
+    assert sorted(ports) == [f"{port}/tcp" for port in PORTS]
+
+
+def test_the_index_lists_every_example() -> None:
+    listed = re.findall(r"^\| \[.+?\]\((.+?)\)", (DIRECTORY / "README.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert sorted(listed) == sorted(path.name for path in DIRECTORY.iterdir() if path.name != "README.md")
+
+
+def test_the_readme_shows_the_custom_kind_of_the_examples() -> None:
+    (shown_code,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    source = (DIRECTORY / "10-custom-kind" / "text-file.resource_manager.py").read_text(encoding="utf-8")
+    _docstring, _, code = source.partition("\n\n")
+    assert shown_code == code
 
 
 def test_programs_of_the_examples_compile() -> None:

@@ -26,17 +26,19 @@ from rmctl.resources.validation import parse
 from tests.architecture.tree import PACKAGES, ROOT, modules, shown
 
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md")])
-ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples" / "README.md"])
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 CONTENTS = re.compile(r"^- \[.+?\]\((.+?\.md)\)", re.MULTILINE)
 MANIFEST = re.compile(r"(?:^ {4,}\S.*\n|^\n)+", re.MULTILINE)
+FENCED_MANIFEST = re.compile(r"^```yaml\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def manifests() -> list[Any]:
-    """Each manifest that stands indented in a page, with the page's name and its own."""
+    """Each manifest in an indented or fenced block of a page, with the page's name and its own."""
     found = []
     for page in PAGES:
-        for block in MANIFEST.findall(page.read_text(encoding="utf-8")):
+        text = page.read_text(encoding="utf-8")
+        for block in MANIFEST.findall(text) + FENCED_MANIFEST.findall(text):
             _, start, rest = textwrap.dedent(block).partition("apiVersion: rmctl/v1\n")
             document = YAML(typ="safe", pure=True).load(start + rest.split("\nEND")[0]) if start else None
             if document:

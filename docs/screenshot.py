@@ -1,0 +1,25 @@
+"""Regenerates the README's screenshot of the demo's overview page. Run it with `./dev screenshot`; needs Chromium."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from tests.support.browser import browser
+from tests.support.demo import a_demo
+
+TARGET = Path(__file__).resolve().parent / "images" / "overview.png"
+WIDTH, HEIGHT = 1100, 645
+
+
+def main() -> None:
+    with a_demo() as demo, browser() as page:
+        (url,) = re.findall(r"http://\S+/ui\?token=\S+", demo.banner)
+        page.show(WIDTH, HEIGHT, dark=False)
+        page.visit(url)
+        page.picture(TARGET, whole=False)
+    print(f"wrote {TARGET.name}, {TARGET.stat().st_size // 1024} KiB")
+
+
+if __name__ == "__main__":
+    main()
