@@ -11,11 +11,19 @@ from pydantic.alias_generators import to_camel
 from rmctl.resources.instants import instant, rfc3339, timestamp
 
 MERGE_KEY = "x-kubernetes-patch-merge-key"
+MAX_EXACT_FLOAT = 2**53
+
+
+def _whole_number(value: object) -> object:
+    """JSON Schema counts 2.0 as an integer, and many encoders write every number that way."""
+    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_EXACT_FLOAT else value
+
+
 Text = Annotated[str, Strict()]
-Int = Annotated[int, Strict()]
+Int = Annotated[int, Strict(), BeforeValidator(_whole_number)]
 Bool = Annotated[bool, Strict()]
 Number = Annotated[float, Strict(), Field(allow_inf_nan=False)]
-Count = Annotated[int, Strict(), Field(ge=0)]
+Count = Annotated[Int, Field(ge=0)]
 Instant = Annotated[
     float,
     BeforeValidator(instant),
@@ -32,10 +40,25 @@ Timestamp = Annotated[
 """An instant in a manifest: written as text, never as a number."""
 
 
+BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
+
+
+def _standard_bounds(schema: dict[str, Any]) -> None:
+    """pydantic writes a bound that follows a validator, as every bound of an `Int` does, under its own name."""
+    for name in BOUND_KEYWORDS.keys() & schema.keys():
+        schema[BOUND_KEYWORDS[name]] = schema.pop(name)
+    nested = (schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ()))
+    for inner in (*nested, *schema.get("properties", {}).values()):
+        if isinstance(inner, dict):
+            _standard_bounds(inner)
+
+
 class Frozen(BaseModel):
     """A value. Change means a new value (`model_copy(update=…)`)."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, json_schema_extra=_standard_bounds
+    )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """As pydantic's, in a fifth of the time for models that have neither private nor extra fields."""

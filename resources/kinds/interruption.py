@@ -8,7 +8,7 @@ from pydantic import Field
 
 from rmctl.resources.kinds.drain import DrainPhase
 from rmctl.resources.kinds.migration import JobName, Strategy
-from rmctl.resources.model import Frozen, Instant, Text, Timestamp
+from rmctl.resources.model import Count, Frozen, Instant, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -31,7 +31,7 @@ class InterruptionSpec(Spec):
     source: Literal["agent", "person", "api"] = "api"
     reason: Text = ""
     strategies: dict[JobName, Strategy] = Field(default_factory=dict)
-    lapse_after_seconds: Annotated[int, Field(strict=True, ge=0)] = LAPSE_SECONDS
+    lapse_after_seconds: Count = LAPSE_SECONDS
     """After the deadline, or after the end of the drain if there is none, the node counts as usable again."""
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, StrictInt, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.device_asks import DeviceAsk
@@ -104,7 +104,7 @@ def _distinct_ports(value: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _count(value: object) -> object:
-    if type(value) is int and value < 1:
+    if isinstance(value, int | float) and not isinstance(value, bool) and value < 1:
         raise ValueError(f"must be >= 1, got {value}; `rmctl stop` stops jobs and keeps them")
     return value
 
@@ -171,7 +171,8 @@ Memory = Annotated[Count, Field(le=MAX_MEMORY_MIB)]
 Vcpu = Annotated[Number, Field(gt=0, le=100_000), AfterValidator(_thousandths)]
 GpuPart = Annotated[Number, Field(gt=0, le=1), AfterValidator(_thousandths)]
 """Of one device."""
-Parameter = PlainText | Bool | Int | Number
+Parameter = PlainText | Bool | StrictInt | Number
+"""Not `Int`: 2.0 stays a float, since jobs receive a parameter as text and it is part of their run fingerprint."""
 WorkingDir = Annotated[Text, AfterValidator(_inside)]
 OnFailure = Literal["preferSpare", "avoidSpare", "drop"]
 NOT_SUPPORTED = Field(json_schema_extra={"deprecated": True})

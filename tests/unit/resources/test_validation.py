@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import re
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from rmctl.resources.kind import Kind
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import NO_CONTAINER, NO_SCHEDULE, NO_USER
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import LABEL_RULE
+from rmctl.resources.registry import KINDS
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 JOB: dict[Any, Any] = {
@@ -185,3 +190,50 @@ def test_a_refusal_repeats_the_value(fields: dict[str, Any], message: str) -> No
 def test_a_value_that_may_be_a_secret_is_not_repeated(fields: dict[str, Any]) -> None:
     (error,) = errors(**fields)
     assert "hunter2" not in error
+
+
+def with_cores(value: object) -> dict[str, Any]:
+    return {"jobs": [{**JOB, "requirements": {"requiredCores": value}}]}
+
+
+def test_a_whole_number_with_a_point_is_an_integer() -> None:
+    cores = parse(BundleSpec, with_cores(2.0)).jobs[0].requirements.required_cores
+    assert (cores, type(cores)) == (2, int)
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        (2.5, "expected an integer, got 2.5"),
+        (True, "expected an integer, got boolean true"),
+        ("2", 'expected an integer, got text "2"; write a plain number'),
+        (1e300, "expected an integer, got 1e+300"),
+        (float("inf"), "expected an integer, got inf"),
+        (-1.0, "must be >= 0, got -1.0"),
+    ],
+)
+def test_other_values_are_not_integers(value: object, message: str) -> None:
+    with pytest.raises(Invalid) as caught:
+        parse(BundleSpec, with_cores(value))
+    assert caught.value.errors == (FieldError("spec.jobs[0].requirements.requiredCores", message),)
+
+
+def core_schemas(schema: object, above: object = None) -> Iterator[tuple[dict[str, Any], object]]:
+    """Every part of a core schema, with the type of the part that contains it."""
+    if isinstance(schema, dict):
+        yield schema, above
+    parts = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ()
+    for part in parts:
+        yield from core_schemas(part, schema.get("type") if isinstance(schema, dict) else above)
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
+def test_every_integer_of_a_spec_is_strict_and_takes_whole_numbers(kind: Kind) -> None:
+    parts = core_schemas(kind.spec.__pydantic_core_schema__)
+    integers = {(part.get("strict"), above) for part, above in parts if part.get("type") == "int"}
+    assert integers <= {(True, "function-before"), (True, "union")}  # a parameter may be a float as well
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
+def test_bounds_have_their_json_schema_keywords(kind: Kind) -> None:
+    assert re.findall(r'"(?:ge|gt|le|lt)"', json.dumps(kind.spec.model_json_schema())) == []
