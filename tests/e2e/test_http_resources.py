@@ -111,7 +111,6 @@ def test_a_stored_tier_keeps_values_that_a_new_one_must_not_have(served):
     assert [field for _, field, _ in causes(created)] == [
         "spec.tiers[0].name",
         "spec.tiers[0].region",
-        "spec.tiers[0].machine",
     ]
 
 

@@ -46,6 +46,7 @@ SPOT = {
     "name": "spot",
     "kind": "aws",
     "scaleOut": "elastic",
+    "machine": {"image": "ami-1"},
     "region": "eu-central-1",
     "maxNodes": 20,
     "candidateInstanceTypes": [SHAPE],

@@ -22,6 +22,7 @@ TIER = {
     "name": "spot",
     "kind": "aws",
     "scaleOut": "elastic",
+    "machine": {"image": "ami-1"},
     "region": "eu-central-1",
     "candidateInstanceTypes": [SHAPE],
 }
