@@ -91,6 +91,8 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
         problems, warnings = _bundle(ref, spec, lookups)
     elif isinstance(spec, AlertSpec):
         problems, warnings = _alert(ref, spec, lookups)
+    elif isinstance(spec, PoolSpec):
+        problems, warnings = _pool_itself(ref, spec, lookups), _tiers_without_machine(spec)
     else:
         problems = rule(ref, spec, lookups) if rule else []
     if problems:
@@ -227,7 +229,7 @@ def _awaited_jobs(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[
 
 def _job_names(bundle: Document | None) -> set[str]:
     entries = () if bundle is None else bundle.get("jobs", ())
-    return {member_name(entry["jobName"], at) for entry in entries for at in range(1, entry.get("count", 1) + 1)}
+    return {member_name(entry["jobName"], at + 1) for entry in entries for at in range(int(entry.get("count", 1)))}
 
 
 def _missing_parameters(jobs: Iterable[Expected]) -> set[tuple[str, str, str]]:
@@ -301,9 +303,16 @@ def _limits(pool: str, lookups: Lookups) -> Disconnect:
     return Disconnect.model_validate((lookups.pool(pool) or {}).get("disconnect", {}))
 
 
-def _pool_itself(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
-    assert isinstance(spec, PoolSpec)
+def _pool_itself(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
     return _patience(ref, spec, lookups) + _criteria(spec, lookups.criteria())
+
+
+def _tiers_without_machine(spec: PoolSpec) -> list[str]:
+    return [
+        f'spec.tiers[{index}].machine: not set, so tier "{tier.name}" launches no instances; set machine.image'
+        for index, tier in enumerate(spec.tiers)
+        if tier.lacks_machine
+    ]
 
 
 def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
@@ -462,7 +471,6 @@ CHECKS: Mapping[str, Callable[[Ref, Spec, Lookups], list[FieldError]]] = {
     "interruption": _named_like_node,
     "node": _node,
     "node-service": _node_service,
-    "pool": _pool_itself,
     "reservation": _reservation,
     "spare-pool": _spare_pool,
     "webhook": _webhook,

@@ -29,7 +29,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
-from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
+from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, PoolSpec, Tier
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import short_reference
@@ -192,8 +192,9 @@ def _tier(
     tier: Tier, scheduling: Scheduling, sold_out: Sequence[SoldOut], budget: float | None, spent: float
 ) -> TierPolicy:
     elastic = tier.scale_out == "elastic"
+    no_access = f"the server has no access to {tier.kind}" if elastic and tier.kind not in scheduling.clouds else ""
     return TierPolicy(
-        closed=f"the server has no access to {tier.kind}" if elastic and tier.kind not in scheduling.clouds else "",
+        closed=no_access or (NO_MACHINE if tier.lacks_machine else ""),
         name=tier.name,
         kind=tier.kind,
         packing=tier.packing_strategy,

@@ -16,7 +16,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import BackOff, Pool, PoolStatus, Reclaim, Spend, Tier, TierStatus
+from rmctl.resources.kinds.pool import NO_MACHINE, BackOff, Pool, PoolStatus, Reclaim, Spend, Tier, TierStatus
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import SoldOut, TierCost
@@ -232,7 +232,9 @@ def _conditions(
     if view.strangers:
         gone = ", ".join(f'"{name}"' for name in view.strangers)
         later += f"; its ranking names {gone}, which no plugin provides, so that it is ignored"
-    open_tiers = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind in view.clouds]
+    reachable = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind in view.clouds]
+    open_tiers = [tier for tier in reachable if not tier.lacks_machine]
+    later += "".join(f"; tier {tier.name} launches nothing: {NO_MACHINE}" for tier in reachable if tier.lacks_machine)
     also = later + "".join(f"; {text}" for text in troubles)
     if not view.nodes and open_tiers:
         yield condition("Ready", True, "HasCapacity", "has no machines, and buys them when jobs need them" + also)

@@ -22,6 +22,8 @@ LEAST_FENCE_SECONDS = 1.0
 BEATS_WITHIN = 3
 """How many heartbeats may be sent before a missing one has consequences."""
 Percentage = Annotated[Number, Field(gt=0, le=1)]
+NO_MACHINE = "machine.image is not set"
+"""Why a tier that `lacks_machine` launches nothing."""
 TAG_PREFIX = "rmctl:"
 """Of the tags by which machines are found again. Users cannot set them."""
 LEAST_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
@@ -81,6 +83,11 @@ class Tier(Frozen):
     """A machine without jobs is given back after this long; 0 keeps it."""
     candidate_instance_types: tuple[InstanceShape, ...] = ()
     machine: Machine | None = None
+
+    @property
+    def lacks_machine(self) -> bool:
+        """Whether the tier is elastic but has no image to launch. Nodes that join it themselves still run jobs."""
+        return self.scale_out == "elastic" and self.machine is None
 
     @property
     def lead_seconds(self) -> float:

@@ -26,8 +26,6 @@ def tier_findings(tier: Tier) -> Iterator[Finding]:
         yield from _root_volume(tier.root_volume)
     if tier.machine is not None:
         yield from _machine(tier.machine, tier.kind)
-    elif tier.scale_out == "elastic":
-        yield Finding("machine", None, "required for an elastic tier, such as {image: ami-…}")
 
 
 def _words(field: str, values: Sequence[str]) -> Iterator[Finding]:

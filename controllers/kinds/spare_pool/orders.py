@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.machine_orders import new_machine
 from rmctl.controllers.placement_requests import open_places
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
+from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, Pool, Tier
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolStatus
 from rmctl.resources.records.machine import NewMachine, SoldOut
 
@@ -62,6 +62,9 @@ def order(
         return (), Obstacle("InvalidShape", gone)
     if tier.kind not in market.clouds:
         return (), Obstacle("NoAccess", f"tier {tier.name}: the settings of the server have no [{tier.kind}]")
+    if tier.lacks_machine:
+        message = f"tier {tier.name} of pool {pool.name} launches nothing: {NO_MACHINE}"
+        return (), Obstacle("NoElasticTier", message)
     if status.next_attempt_at is not None and now < status.next_attempt_at:
         words = f"{status.problem}; the next machine is ordered at {rfc3339(status.next_attempt_at)}"
         return (), Obstacle("BackingOff", words, status.next_attempt_at)

@@ -395,3 +395,31 @@ def test_an_alert_about_an_unknown_condition_is_warned_of():
         f"spec.after.Unschedulabel: {unknown} (did you mean Unschedulable?)",
         f"spec.after.Ωμέγα: {unknown}",
     ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec"), [("bundle", {"jobs": [an_entry()]}), ("node-service", {"job": {"command": ["true"]}})]
+)
+def test_a_missing_default_pool_is_explained(kind, spec):
+    with pytest.raises(Invalid) as refused:
+        check(Ref(kind, "x", "default"), spec_of(kind, spec), NOTHING_ELSE)
+    assert [(str(error), error.hint) for error in refused.value.errors] == [
+        (
+            'spec.pool: not set, and the default pool "default" does not exist',
+            "set spec.pool to one of local, or create the pool: rmctl init pool default | rmctl apply -f -",
+        )
+    ]
+
+
+def test_a_stored_count_with_a_point_names_its_members():
+    known = Known(bundles={("default", "shop"): {"jobs": [{"jobName": "db", "count": 2.0}]}})
+    spec = spec_of("bundle", {"pool": "local", "jobs": [an_entry(command=["x", "${job.shop/db-2.address}"])]})
+    assert check(Ref("bundle", "x", "default"), spec, known) == []
+
+
+def test_an_elastic_tier_without_a_machine_is_accepted_with_a_warning():
+    shapes = [{"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2}]
+    tier = {"name": "spot", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": shapes}
+    assert check(Ref("pool", "x"), spec_of("pool", {"tiers": [tier]}), NOTHING_ELSE) == [
+        'spec.tiers[0].machine: not set, so tier "spot" launches no instances; set machine.image'
+    ]

@@ -162,6 +162,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
         "name": "spot",
         "kind": "aws",
         "scaleOut": "elastic",
+        "machine": {"image": "ami-1"},
         "packingStrategy": "spread",
         "maxNodes": 3,
         "candidateInstanceTypes": [{"instanceType": "m", "totalCapacity": 2.5, "totalCores": 2, "capabilities": ["x"]}],

@@ -22,6 +22,7 @@ CLOUD = {
     "name": "spot",
     "kind": "aws",
     "scaleOut": "elastic",
+    "machine": {"image": "ami-1"},
     "candidateInstanceTypes": [{"instanceType": "m5.xlarge", "totalCapacity": 4, "totalCores": 4}],
 }
 
@@ -242,3 +243,11 @@ def test_a_criterion_that_nothing_brings_is_named() -> None:
     pool, _ = decide(nodes=[a_node("a")], strangers=("heat",))
     told = '1 node, 0 of 4 vcpu claimed; its ranking names "heat", which no plugin provides, so that it is ignored'
     assert said(pool) == ("True", "HasCapacity", told)
+
+
+def test_a_tier_without_a_machine_says_why_it_launches_nothing() -> None:
+    spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "machine": None}]))
+    pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
+    pool, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}))
+    message = "1 job waits; tier spot launches nothing: machine.image is not set"
+    assert said(pool, "CapacityShort") == ("True", "NoFit", message)

@@ -302,3 +302,10 @@ def test_a_deleted_spare_pool_ends_its_spares_and_leaves_those_alone_that_took_a
 @pytest.mark.req("F43")
 def test_a_spare_pool_is_reconciled_once_a_minute():
     assert ready().run().requeue_after == 60
+
+
+def test_a_tier_without_a_machine_launches_no_spares():
+    on = SpareStage(tier={"machine": None})
+    assert on.run().machines == ()
+    message = "tier spot of pool cloud launches nothing: machine.image is not set"
+    assert on.said("Stalled") == ("True", "NoElasticTier", message)

@@ -112,7 +112,6 @@ def pool(*tiers: dict[str, Any]) -> PoolSpec:
         ({"region": ""}, f'region: {NAME} ""'),
         ({"zones": [""]}, f'zones[0]: {NAME} ""'),
         ({"zones": ["a", "b", "a"]}, 'zones[2]: "a" is named twice'),
-        ({"machine": None}, "machine: required for an elastic tier, such as {image: ami-…}"),
         ({"machine": {"image": ""}}, f'machine.image: {NAME} ""'),
         ({"machine": {"image": "my image"}}, f'machine.image: {NAME} "my image"'),
         ({"machine": {**MACHINE, "securityGroups": [""]}}, f'machine.securityGroups[0]: {NAME} ""'),

@@ -19,7 +19,8 @@ FIXED = {"name": "racks", "kind": "local-servers", "scaleOut": "fixed"}
 
 
 def a_tier(**fields: Any) -> dict[str, Any]:
-    return {"name": "cloud", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": [SHAPE], **fields}
+    tier = {"name": "cloud", "kind": "aws", "scaleOut": "elastic", "candidateInstanceTypes": [SHAPE]}
+    return {**tier, "machine": {"image": "ami-1"}, **fields}
 
 
 def pool(*tiers: dict[str, Any], **fields: Any) -> PoolSpec:
@@ -251,3 +252,10 @@ def test_every_problem_is_told_at_once_also_those_between_the_fields() -> None:
 )
 def test_a_ranking_that_could_order_nothing_is_refused(levels: Any, path: str, said: str) -> None:
     assert problems(ranking={"levels": levels}) == {path: said}
+
+
+def test_a_tier_without_a_machine_launches_nothing_and_leaves_it_to_the_next() -> None:
+    policy = launching(a_tier(machine=None), a_tier(name="later"))
+    answer = plan(a_request(ask=3), FleetView(), policy).answer
+    assert isinstance(answer, Provision)
+    assert (answer.tier, policy.tiers[0].closed) == ("later", "machine.image is not set")
