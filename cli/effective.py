@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from pydantic_core import to_jsonable_python
-
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE, TEMPLATE
 from rmctl.cli.client.session import Session
@@ -15,9 +13,9 @@ from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.tables import lines
 from rmctl.cli.views.wire import Document, metadata, namespace, spec
 from rmctl.resources.canonical_json import without
-from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, over_template, pool_of, service_entry, with_defaults
+from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, over_template, pool_of, service_entry
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_entry import JobEntry, Requirements
+from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.merge import without_nulls
 from rmctl.resources.registry import BY_NAME
@@ -83,7 +81,7 @@ def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
     kind, name = "node-service" if parsed.node_service else BUNDLE.name, parsed.template or parsed.job_name
     owner = _find_spec(session, kind, parsed.bundle, namespace(job))
     template = _find_spec(session, TEMPLATE.name, name, namespace(job))
-    entry = next((one for one in owner.get("jobs", ()) if one["jobName"] == parsed.entry), {})
+    entry: Document = next((one for one in owner.get("jobs", ()) if one["jobName"] == parsed.entry), {})
     asked = owner.get("job", entry).get("requirements", {})
     entry = service_entry(parsed.bundle, owner["job"]) if "job" in owner else entry
     inherited = _inherited("spec", entry, template)
@@ -109,13 +107,10 @@ ROWS = {"bundle": _bundle_rows, "node-service": _service_rows, "job": _job_rows}
 
 def _whole_entry(entry: Document, template: Document) -> Document:
     """An entry with the values of its template, and all defaults that its jobs get."""
-    merged = with_defaults(over_template(entry, without(template, "images")))
+    merged = over_template(entry, without(template, "images"))
     whole = JobEntry.model_validate(merged).model_dump(mode="json", by_alias=True)
-    optional = {field.alias: field.default for field in Requirements.model_fields.values() if not field.is_required()}
-    if whole["count"] > 1:
-        optional["essential"] = False
-    stated = without_nulls(whole["requirements"])
-    return {**whole, "requirements": {**whole["requirements"], **to_jsonable_python(optional), **stated}}
+    defaults = PartialRequirements.defaults() | ({"essential": False} if whole["count"] > 1 else {})
+    return {**whole, "requirements": {**whole["requirements"], **defaults, **without_nulls(whole["requirements"])}}
 
 
 def _inherited(root: str, entry: Document, template: Document) -> set[str]:

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import re
+import runpy
+from functools import cache
 from pathlib import Path
 
-from rmctl.cli.client.models import built_in
+from rmctl.api.http.openapi.schemas import schemas
+from rmctl.cli.client.models import Models, built_in
 from rmctl.cli.commands.explain import opened, rows_of
-from rmctl.resources.registry import KINDS
+from rmctl.resources.kind import Shape
+from rmctl.resources.registry import BUILT_IN, KINDS
 
 FOLDER = Path(__file__).resolve().parent / "kinds"
-TABLE = re.compile(r"<!-- (spec|status) -->\n.*?<!-- end -->\n", re.DOTALL)
+SHIPPED = FOLDER.parents[1] / "controllers" / "definitions" / "shipped" / "resource-managers"
+TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end -->\n", re.DOTALL)
 COMMON = ("observedGeneration", "conditions")
+PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
+"""The kind whose fields each page shows. Any kind has the common ones."""
 SKELETON = "# {name}\n\n## Spec\n\n<!-- spec -->\n<!-- end -->\n\n## Status\n\n<!-- status -->\n<!-- end -->\n"
 
 
@@ -20,25 +27,42 @@ def page(kind: str, text: str) -> str:
     return TABLE.sub(lambda found: f"<!-- {found[1]} -->\n{table(kind, found[1])}<!-- end -->\n", text)
 
 
+@cache
+def models_of(kind: str) -> Models:
+    """The schemas that `rmctl explain` uses, including those of a kind that ships as a definition file."""
+    if kind in BUILT_IN:
+        return built_in()
+    loaded = runpy.run_path(str(SHIPPED / f"{kind}.resource_manager.py"))
+    parts = {part: loaded[kind.title().replace("-", "") + part.title()] for part in ("spec", "status")}
+    return Models(schemas(Shape(kind, "", {part: model.model_json_schema() for part, model in parts.items()})))
+
+
 def table(kind: str, part: str) -> str:
-    found = built_in()
-    inner, _ = opened(found, found.resolved((found.of(kind).get("properties") or {})[part]))
-    rows = [row for row in rows_of(found, inner, "", recursive=True) if row[0].partition("[")[0] not in COMMON]
-    if not rows:
-        return "\nNone of its own.\n\n"
-    lines = [f"| `{name}` | {_escaped(type_)} | {_escaped(notes)} |\n" for name, type_, notes in rows]
-    return "\n| field | type | default, bounds |\n|---|---|---|\n" + "".join(lines) + "\n"
+    """The fields of one part of a kind. The status fields that all kinds share are the part `common status`."""
+    models = models_of(kind)
+    inner, _ = opened(models, models.of(kind)["properties"][part.removeprefix("common ")])
+    rows = [
+        row
+        for row in rows_of(models, inner, "", recursive=True)
+        if (row.name.partition("[")[0] in COMMON) == (part == "common status")
+    ]
+    lines = [f"| `{row.name}` | {' | '.join(map(_escaped, row[1:]))} |\n" for row in rows]
+    more = "\nIt also has the [common status fields](common.md#status).\n" if part == "status" else ""
+    return f"\n| field | type | default, bounds | description |\n|---|---|---|---|\n{''.join(lines)}{more}\n"
 
 
 def _escaped(cell: str) -> str:
-    return cell.replace("|", "\\|").replace("[", "\\[").replace("*", "\\*").replace("<", "\\<")
+    """Escape Markdown outside of code spans, which are the odd parts between backticks."""
+    parts = cell.split("`")
+    parts[::2] = [re.sub(r"[\[*<]", r"\\\g<0>", part) for part in parts[::2]]
+    return "`".join(parts).replace("|", "\\|")
 
 
 def write() -> None:
-    for kind in KINDS:
-        path = FOLDER / f"{kind.name}.md"
-        text = path.read_text(encoding="utf-8") if path.exists() else SKELETON.format(name=kind.name)
-        path.write_text(page(kind.name, text), encoding="utf-8")
+    for name, kind in PAGES.items():
+        path = FOLDER / f"{name}.md"
+        text = path.read_text(encoding="utf-8") if path.exists() else SKELETON.format(name=name)
+        path.write_text(page(kind, text), encoding="utf-8")
 
 
 if __name__ == "__main__":

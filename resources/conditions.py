@@ -12,14 +12,23 @@ Truth = Literal["True", "False", "Unknown"]
 
 
 class Condition(Frozen):
-    """A controller gives type, status, reason, message; generation and time are stamped when the pass commits."""
+    """One aspect of a resource's state.
+
+    A controller sets type, status, reason and message; the commit adds the rest.
+    """
 
     type: str
+    """The aspect that the condition reports, such as `Ready`. Unique within the list."""
     status: Truth
+    """Whether the condition holds."""
     reason: str
+    """The cause of the status as one PascalCase word, for programs to match."""
     message: str = ""
+    """The cause of the status, for people. Its wording may change between releases."""
     observed_generation: int = 0
+    """The `metadata.generation` that the condition is based on."""
     last_transition_time: Instant = 0.0
+    """When `status` last changed."""
 
 
 @lru_cache(1024)

@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field, WithJsonSchema, model_validator
 
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.model import Frozen, Int, Text
-from rmctl.resources.selectors import ANYTHING, Selector, SelectorError, from_document, parse_devices
+from rmctl.resources.selectors import ANYTHING, OPERATORS, Selector, SelectorError, from_document, parse_devices
 
 
 def _selector(value: object) -> object:
@@ -21,6 +21,7 @@ def _selector(value: object) -> object:
     return from_document(value).to_document()
 
 
+EXPRESSIONS = f"Conditions `{{key, op, values}}` that must all hold. `op` is one of {', '.join(OPERATORS)}."
 SelectorDocument = Annotated[
     dict[str, Any],
     BeforeValidator(_selector),
@@ -30,7 +31,9 @@ SelectorDocument = Annotated[
                 {"type": "string"},
                 {
                     "type": "object",
-                    "properties": {"matchExpressions": {"type": "array", "items": {"type": "object"}}},
+                    "properties": {
+                        "matchExpressions": {"type": "array", "items": {"type": "object"}, "description": EXPRESSIONS}
+                    },
                 },
             ]
         }
@@ -39,13 +42,19 @@ SelectorDocument = Annotated[
 
 
 class DeviceAsk(Frozen):
-    """A request for `count` whole devices of a class, or for `units` thousandths of a single one."""
+    """A request for whole devices of one class, or for a share of one device."""
 
     device_class: Annotated[Text, Field(alias="class", min_length=1, max_length=63)]
+    """The device class: `gpu`, or a class from an agent's device file."""
     count: Annotated[Int, Field(ge=1, le=1024)] | None = None
+    """The number of whole devices, all on one node. Set exactly one of `count` and `units`."""
     units: Annotated[Int, Field(ge=1, lt=WHOLE)] | None = None
+    """A share of one device, in thousandths."""
     selector: SelectorDocument | None = None
+    """The device attributes to match, as an expression such as `gpuModel = H100` or as an object with
+    `matchExpressions`. If unset, any device of the class matches."""
     topology: Literal["any", "nvlink-all"] = "any"
+    """`nvlink-all` requires NVLink between every pair of the devices, directly or through a switch."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> DeviceAsk:

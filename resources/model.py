@@ -8,6 +8,7 @@ from typing import Annotated, Any, NamedTuple, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, JsonValue, PlainSerializer, Strict
 from pydantic.alias_generators import to_camel
 
+from rmctl.resources.field_docs import field_descriptions
 from rmctl.resources.instants import instant, rfc3339, timestamp
 
 MERGE_KEY = "x-kubernetes-patch-merge-key"
@@ -43,21 +44,33 @@ Timestamp = Annotated[
 BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
 
-def _standard_bounds(schema: dict[str, Any]) -> None:
+def _complete_schema(schema: dict[str, Any], model: type[BaseModel]) -> None:
+    """Add the descriptions of a model's fields to its JSON Schema."""
+    descriptions, properties = field_descriptions(model), schema.get("properties", {})
+    for name, field in model.model_fields.items():
+        described = properties.get(field.alias, properties.get(name))
+        if described is not None and name in descriptions:
+            described["description"] = descriptions[name]
+    _rename_bounds(list(properties.values()))
+
+
+def _rename_bounds(schema: object) -> None:
     """pydantic writes a bound that follows a validator, as every bound of an `Int` does, under its own name."""
-    for name in BOUND_KEYWORDS.keys() & schema.keys():
-        schema[BOUND_KEYWORDS[name]] = schema.pop(name)
-    nested = (schema.get("items"), schema.get("additionalProperties"), *schema.get("anyOf", ()))
-    for inner in (*nested, *schema.get("properties", {}).values()):
-        if isinstance(inner, dict):
-            _standard_bounds(inner)
+    if isinstance(schema, list):
+        for inner in schema:
+            _rename_bounds(inner)
+    elif isinstance(schema, dict):
+        for name, keyword in BOUND_KEYWORDS.items():
+            if name in schema:
+                schema[keyword] = schema.pop(name)
+        _rename_bounds([schema.get(key) for key in ("items", "additionalProperties", "anyOf")])
 
 
 class Frozen(BaseModel):
     """A value. Change means a new value (`model_copy(update=…)`)."""
 
     model_config = ConfigDict(
-        frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, json_schema_extra=_standard_bounds
+        frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, json_schema_extra=_complete_schema
     )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:

@@ -36,7 +36,9 @@ class Status(Frozen):
     """The state that the controller observed last."""
 
     observed_generation: int = 0
+    """The `metadata.generation` that the controller last reconciled. The status is out of date while this is lower."""
     conditions: Annotated[tuple[Condition, ...], Field(json_schema_extra=merged_by("type"))] = ()
+    """The resource's conditions. Every kind reports `Ready`."""
 
 
 class Kept(Enum):

@@ -6,7 +6,7 @@ import json
 import re
 import textwrap
 from collections.abc import Iterator
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -17,9 +17,12 @@ from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.formats import emit, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe
+from rmctl.resources.canonical_json import without
 
 WIDTH = 100
 STEP = re.compile(r"[^.\[\]]+")
+INDEX = re.compile(r"\[[0-9]+\]")
+"""Ignored in a path, so that one can be pasted from an error message."""
 DEEPEST = 8
 BOUNDS = {
     "minimum": "at least {}",
@@ -34,6 +37,16 @@ EXCLUSIVE_BOUNDS = {"minimum": "more than {}", "maximum": "less than {}"}
 SCHEMA_DRAFT = "https://json-schema.org/draft/2020-12/schema"
 API_VERSION = "rmctl/v1"
 KINDS_HEADER = ("NAME", "SHORT", "KIND", "IN A PROJECT", "VERBS")
+APPLIED_METADATA = ("name", "labels", "annotations")
+
+
+class Row(NamedTuple):
+    """One field. `notes` has its default and bounds."""
+
+    name: str
+    type: str
+    notes: str
+    description: str
 
 
 def explain(
@@ -46,7 +59,7 @@ def explain(
     """Describe a kind or one of its fields. Built-in kinds need no server."""
     session: Session = context.obj
     form = session.output("json", "yaml")
-    word, *steps = STEP.findall(path.replace("/", ".")) or [""]
+    word, *steps = STEP.findall(INDEX.sub("", path).replace("/", ".")) or [""]
     kind, found = models(session, word)
     schema, walked = found.resolved(found.of(kind.name)), kind.name
     for step in steps:
@@ -88,38 +101,55 @@ def opened(found: Models, schema: Schema, walked: str = "") -> tuple[Schema, str
 
 
 def _print_schema(found: Models, schema: Schema, walked: str, *, recursive: bool) -> None:
+    """Like kubectl, `--recursive` prints an outline without the descriptions of the fields."""
     out(safe(f"{walked}  {_type(found, schema)}"))
-    inner, shown = opened(found, schema, walked)
-    for text in _descriptions(schema, inner):
-        out()
-        out_lines(map(safe, textwrap.wrap(" ".join(text.split()), WIDTH)))
-    notes = _notes(schema)
-    if notes:
-        out()
-        out(safe(notes[:1].upper() + notes[1:]))
-    if inner.get("properties"):
+    for paragraph in (_description(found, schema), _capitalized(_notes(schema))):
+        if paragraph:
+            out()
+            out_lines(_wrapped(paragraph))
+    inner, shown = _object_in(found, schema, walked)
+    rows = list(rows_of(found, inner, "", recursive=recursive))
+    if rows:
         out()
         out(safe(f"Fields of {shown}"))
-        rows = list(rows_of(found, inner, "", recursive=recursive))
-        out_lines(f"  {line}" for line in lines(rows))
+    for row, line in zip(rows, lines([(row.name, row.type, row.notes) for row in rows]), strict=True):
+        out(f"  {line}")
+        out_lines(() if recursive else _wrapped(row.description, " " * 6))
 
 
-def _descriptions(schema: Schema, inner: Schema) -> Iterator[str]:
-    texts = (schema.get("description"), inner.get("description"))
-    yield from dict.fromkeys(str(text) for text in texts if text)
+def _wrapped(text: str, indent: str = "") -> list[str]:
+    wrapped = textwrap.wrap(text, WIDTH, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
+    return [safe(line) for line in wrapped]
 
 
-def rows_of(
-    found: Models, schema: Schema, above: str, *, recursive: bool, depth: int = 0
-) -> Iterator[tuple[str, str, str]]:
-    """Name, type and notes of each field."""
+def _capitalized(text: str) -> str:
+    return text[:1].upper() + text[1:]
+
+
+def _description(found: Models, schema: Schema) -> str:
+    """The description of a field, or else that of its model, on one line."""
+    text = schema.get("description") or _object_in(found, schema)[0].get("description") or ""
+    return " ".join(str(text).split())
+
+
+def _object_in(found: Models, schema: Schema, walked: str = "") -> tuple[Schema, str]:
+    """Like `opened`, but it also enters the values of a mapping, whose keys the path shows as `*`."""
+    inner, shown = opened(found, schema, walked)
+    values = inner.get("additionalProperties")
+    if isinstance(values, dict) and not inner.get("properties"):
+        return opened(found, values, f"{shown}.*")
+    return inner, shown
+
+
+def rows_of(found: Models, schema: Schema, above: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
+    """The fields of an object; with `recursive`, each followed by those nested in it."""
     for name, field in (schema.get("properties") or {}).items():
         whole = found.resolved(field)
         needed = "required" if name in schema.get("required", ()) else ""
         notes = "; ".join(part for part in (needed, _notes(whole)) if part)
-        yield (f"{above}{name}", _type(found, whole), notes)
-        inner, shown = opened(found, whole, f"{above}{name}")
-        if recursive and depth < DEEPEST and inner.get("properties"):
+        yield Row(f"{above}{name}", _type(found, whole), notes, _description(found, whole))
+        inner, shown = _object_in(found, whole, f"{above}{name}")
+        if recursive and depth < DEEPEST:
             yield from rows_of(found, inner, f"{shown}.", recursive=True, depth=depth + 1)
 
 
@@ -192,21 +222,21 @@ def schema(
 
 def _manifest(name: str) -> dict[str, Any]:
     """The envelope with the spec of a kind."""
+    from rmctl.api.http.openapi.schemas import ENVELOPE, metadata
     from rmctl.resources.registry import BY_NAME
 
     kind = BY_NAME[name]
     spec = kind.spec.model_json_schema(by_alias=True)
-    texts = {"type": "object", "additionalProperties": {"type": "string"}}
-    about: dict[str, Any] = {"name": {"type": "string"}, "labels": texts, "annotations": texts}
-    if kind.namespaced:
-        about |= {"project": {"type": "string"}, "namespace": {"type": "string"}}
+    described = metadata()
+    fields = (*APPLIED_METADATA, *(("project", "namespace") if kind.namespaced else ()))
+    about = {field: without(described["properties"][field], "nullable") for field in fields}
     whole: dict[str, Any] = {
         "title": name,
         "type": "object",
         "properties": {
-            "apiVersion": {"const": API_VERSION},
-            "kind": {"const": name},
-            "metadata": {"type": "object", "properties": about, "required": ["name"]},
+            "apiVersion": {"const": API_VERSION, "description": ENVELOPE["apiVersion"]},
+            "kind": {"const": name, "description": ENVELOPE["kind"]},
+            "metadata": {**described, "properties": about, "required": ["name"]},
             "spec": {key: value for key, value in spec.items() if key != "$defs"},
         },
         "required": ["kind", "metadata", "spec"],

@@ -17,43 +17,70 @@ Flag = Literal["allow", "forbid"]
 
 
 class ResiliencePolicy(Frozen):
-    """Present: a backup copy runs too. The flags are best effort."""
+    """Placement rules for the backup replica."""
 
     pool: Text | None = None
+    """The pool for the backup replica. Defaults to the bundle's pool."""
     same_node: Flag = "allow"
+    """`forbid` keeps the backup off the primary's nodes, if possible."""
     same_az: Flag = "allow"
+    """`forbid` keeps the backup out of the primary's zones, if possible."""
     same_cloud: Flag = "allow"
+    """`forbid` keeps the backup away from the primary's cloud providers, if possible."""
     essential: Bool = True
+    """If false, no job of the backup replica breaks the bundle by failing for good."""
 
 
 class IntraReplicaPlacement(Frozen):
+    """How close to each other the jobs of one replica run."""
+
     same_node_default: Bool = False
+    """Co-locate all jobs that set neither `coLocateWith` nor `separateFrom`."""
     same_az: Literal["hard", "soft", "off"] = "soft"
+    """Whether the jobs of a replica must share a zone (`hard`), prefer to (`soft`), or ignore zones (`off`)."""
 
 
 class UpdateRule(Frozen):
+    """How a change is rolled out."""
+
     strategy: Literal["backupFirst", "allAtOnce"] = "backupFirst"
+    """`backupFirst` updates the backup replica and waits until it is ready before updating the primary; the jobs of an
+    entry with `count` are updated one at a time. `allAtOnce` updates all jobs concurrently."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
+    """The rollout stops if the updated jobs that it is waiting for are not ready within this time."""
 
 
 class BundleSpec(Spec):
-    """Jobs that belong together, run as a primary and, when asked for, as a backup copy elsewhere."""
+    """A set of jobs that are deployed together, as a primary replica and an optional backup replica."""
 
     refused_fields: ClassVar[Mapping[str, str]] = REFUSED_FIELDS
     pool: Annotated[Text, Field(min_length=1)] = DEFAULT_POOL
+    """The pool in which the jobs run."""
     on_launch: Literal["avoidSpare", "allowSpare"] = "avoidSpare"
+    """Whether a job's first placement avoids hot spares (`avoidSpare`) or treats them like any other node
+    (`allowSpare`)."""
     override_reservation: Bool = False
+    """Allow the jobs to use exclusive hot spares that are reserved for other templates."""
     start_date_time: Timestamp | None = None
+    """The earliest time at which the jobs start. If unset, they start immediately."""
     resilience_policy: ResiliencePolicy | None = None
+    """If set, even to `{}`, a backup replica of all jobs runs too. When its rules cannot be met, the backup runs where
+    it violates the fewest, and the condition `ResilienceDegraded` names them."""
     intra_replica_placement: IntraReplicaPlacement = IntraReplicaPlacement()
+    """How close to each other the jobs of one replica run."""
     priority: Annotated[Int, Field(ge=-1000, le=1000)] = 0
+    """Pending jobs with a higher priority are scheduled first. Priority neither preempts running jobs nor holds
+    capacity free: a smaller job that fits goes ahead of one that does not."""
     update: UpdateRule = UpdateRule()
+    """How a change is rolled out."""
     restarted_at: Timestamp | None = None
+    """Set by `rmctl restart`. A later time restarts all jobs except cron jobs."""
     delete_after_seconds: Annotated[Number, Field(ge=0, le=31_536_000)] | None = None
-    """Deletes the bundle this long after the last of its jobs has completed or was dropped."""
+    """Delete the bundle this long after its last job has completed or was dropped. If unset, the bundle stays."""
     jobs: Annotated[
         tuple[JobEntry, ...], Field(min_length=1, max_length=MOST_JOBS, json_schema_extra=merged_by("jobName"))
     ]
+    """The jobs of each replica. The limit of 64 includes the jobs that `count` adds."""
 
     @model_validator(mode="after")
     def _jobs(self) -> BundleSpec:
@@ -90,51 +117,83 @@ class BundleSpec(Spec):
 
 
 class JobCounts(Frozen):
+    """Job totals over both replicas."""
+
     total: int = 0
+    """All jobs, including those that have not been created yet."""
     running: int = 0
+    """Jobs that are running and ready."""
     waiting: int = 0
+    """Jobs that are waiting for a node."""
     dormant: int = 0
+    """Jobs that are stopped, or waiting for `rmctl start`."""
     dropped: int = 0
+    """Jobs that have failed for good."""
     completed: int = 0
+    """Jobs that have exited successfully."""
     moving: int = 0
+    """Jobs that are migrating to another node."""
     scheduled: int = 0
-    """Those that run by the clock; of the other numbers, only `total` and `moving` count them."""
+    """Cron jobs. Of the other totals, only `total` and `moving` include them."""
 
 
 class MemberCounts(Frozen):
-    """Of an entry with `count`, over both copies."""
+    """Totals for an entry with `count`, over both replicas."""
 
     wanted: int
+    """The number of jobs that the entry asks for."""
     ready: int
+    """The number of those jobs that are ready."""
 
 
 class Rollout(Frozen):
+    """The progress of the latest change."""
+
     phase: Literal["idle", "backup", "primary", "all", "stopped"] = "idle"
+    """`backup`, `primary` or `all` names the jobs that are being updated. `stopped` means that the rollout has failed,
+    and `idle` that none is in progress."""
     updated: int = 0
+    """The number of jobs that are running the new spec."""
     total: int = 0
+    """The number of jobs that the rollout covers."""
     since: Instant | None = None
-    """When the backup copy began to change."""
+    """When the rollout began to wait for its current step. `update.readyTimeoutSeconds` counts from this time."""
     target: str = ""
-    """What is rolled out: a digest of what every job is to run."""
+    """A digest of the job specs that are being rolled out."""
 
 
 class Broken(Frozen):
+    """The failure that broke a bundle."""
+
     since: Instant
+    """When the bundle broke."""
     reason: str
+    """Why the job is no longer restarted."""
     job: str
+    """The essential job that failed, as BUNDLE/ROLE/JOB."""
 
 
 class BundleStatus(Status):
+    """The observed state of a bundle."""
+
     state: Literal["live", "deleting", "broken"] = "live"
+    """`broken` means that an essential job has failed for good: running jobs continue, but none is scheduled until the
+    bundle is changed or restarted."""
     replica_count: int = 0
+    """2 with a backup replica, otherwise 1."""
     jobs: JobCounts = JobCounts()
+    """Job totals over both replicas."""
     members: dict[Text, MemberCounts] = Field(default_factory=dict)
-    """By the name of each entry with `count`."""
+    """Totals for each entry with `count`, by its name."""
     uses: tuple[Text, ...] = ()
-    """The jobs whose addresses its jobs use: `db`, `shop/db`, and `web.all` for every job of an entry."""
+    """The jobs whose addresses this bundle references: `db`, `shop/db` in another bundle, or `web.all` for every job of
+    an entry."""
     rollout: Rollout = Rollout()
+    """The progress of the latest change."""
     broken: Broken | None = None
+    """The failure that broke the bundle. Set while `state` is `broken`."""
     delete_at: Instant | None = None
+    """When the bundle will be deleted because of `deleteAfterSeconds`."""
 
 
 class Bundle(Resource[BundleSpec, BundleStatus]):

@@ -21,12 +21,16 @@ class DefinedSpec(Spec):
 
 
 class WorkflowRun(Frozen):
-    """The child run that a resource asked for last. `requestId` is the key that it asked under."""
+    """The workflow run that the resource requested last."""
 
     request_id: str
+    """The key under which the resource requested the run."""
     run_id: str
+    """The ID of the run."""
     state: str
+    """The state of the run."""
     attempt: int
+    """The run's attempt number."""
 
 
 class DefinedStatus(Status):
@@ -35,6 +39,7 @@ class DefinedStatus(Status):
     model_config = ConfigDict(extra="allow")
 
     workflow_run: WorkflowRun | None = None
+    """The workflow run that the resource requested last."""
 
     @property
     def own(self) -> Document:

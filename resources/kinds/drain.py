@@ -22,23 +22,32 @@ DRAIN_LABEL = "rmctl/drain"
 
 
 class Cancel(Frozen):
+    """A request to cancel a drain."""
+
     reason: Text = ""
+    """Why the drain is cancelled."""
 
 
 class DrainSpec(Spec):
-    """A drain has the name of its node. `strategies` are by job, in place of the job's own `migrationStrategy`."""
+    """A request to move all jobs off a node, and then to terminate its instance."""
 
     node: Annotated[Text, Field(min_length=1)]
+    """The node to drain. Must equal `metadata.name`, so a node has at most one drain."""
     timeout_ms: Count = DRAIN_TIMEOUT_MS
+    """The time allowed for the jobs to leave. Without `force`, the jobs that remain then keep running, and the drain
+    ends as `partial`."""
     force: Bool = False
-    """At the timeout, terminate the node together with the jobs that are left."""
+    """At the timeout, stop the remaining jobs and proceed as if the node were empty. Requires `reason`."""
     reason: Text = ""
+    """Why the node is drained. Recorded in the audit log."""
     strategy: Strategy | None = None
+    """Overrides the `migrationStrategy` of every job."""
     strategies: dict[JobName, Strategy] = Field(default_factory=dict)
+    """Migration strategies for individual jobs, by BUNDLE/ROLE/JOB. They take precedence over `strategy`."""
     when_empty: Literal["terminate", "keep"] = "terminate"
-    """A machine that registered itself is always kept."""
+    """Whether to terminate the instance once the node is empty. A machine that joined on its own is always kept."""
     cancel: Cancel | None = None
-    """Ends the drain; `rmctl uncordon` sets it."""
+    """Cancels the drain. Set by `rmctl uncordon`."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -47,43 +56,73 @@ class DrainSpec(Spec):
 
 
 class DrainedJob(Frozen):
+    """The progress of one job in a drain."""
+
     job_id: str
-    """BUNDLE/ROLE/JOB"""
+    """The job, as BUNDLE/ROLE/JOB."""
     project: str = "default"
+    """The job's project."""
     status: DrainJobState
+    """`migrating`: moving, or waiting for its turn. `migrated`: its migration has finished. `moved`: it left in another
+    way, such as by completing. `stuck`: it cannot leave now. `terminated`: the drain stopped it."""
     migration_id: str | None = None
+    """The name of the job's migration."""
     reason: str = ""
+    """Details of the status, such as why the job is stuck."""
 
 
 class StayingReservation(Frozen):
-    """A reservation with capacity on the node. A drain does not move it."""
+    """A reservation that holds capacity on the node."""
 
     name: str
+    """The name of the reservation."""
     project: str
+    """Its project."""
     reason: str
+    """Why it remains on the node."""
 
 
 class DrainCounts(Frozen):
-    """`moved`: jobs that have left the node, in whatever way. `stuck`: jobs that have no way to leave it now."""
+    """Job totals of a drain."""
 
     total: int = 0
+    """All jobs that the drain covers."""
     moved: int = 0
+    """Jobs that have left the node, in any way."""
     stuck: int = 0
+    """Jobs that cannot leave now."""
 
 
 class DrainStatus(Status):
+    """The observed state of a drain."""
+
     node_id: str = ""
+    """The node that is being drained."""
     phase: DrainPhase = "migrating"
+    """`migrating`: jobs are moving. `waiting`: the remaining jobs cannot leave now. `terminating`: the instance, or the
+    last jobs of a forced drain, are being terminated. `done`: no job remains. `partial`: jobs remained at the timeout.
+    `failed`: the provider refused to terminate the instance, or did not within 10 minutes."""
     started: Instant | None = None
+    """When the drain started."""
     timeout_ms: int = DRAIN_TIMEOUT_MS
+    """The timeout in effect."""
     ends_at: Instant | None = None
+    """When the timeout expires."""
     force: bool = False
+    """Whether the remaining jobs are stopped at the timeout."""
     jobs: tuple[DrainedJob, ...] = ()
+    """The progress of each job."""
     reservations: tuple[StayingReservation, ...] = ()
+    """The reservations that hold capacity on the node. A drain does not move them, and they keep the instance from
+    being terminated."""
     reason: str = ""
+    """`spec.reason` while the drain is in progress, and its result afterwards."""
     counts: DrainCounts = DrainCounts()
+    """Job totals."""
     cancelled: bool = False
+    """Whether the drain was cancelled."""
     terminating_since: Instant | None = None
+    """When the phase `terminating` began."""
 
     @property
     def over(self) -> bool:

@@ -20,33 +20,49 @@ NoticeKind = Literal["spot-interruption", "rebalance"]
 
 
 class InterruptionSpec(Spec):
-    """An interruption has the name of its node."""
+    """A notice that a provider will or may reclaim a node's instance."""
 
     node: Annotated[Text, Field(min_length=1)]
+    """The affected node. Must equal `metadata.name`, so a node has at most one interruption."""
     kind: NoticeKind = "spot-interruption"
+    """`spot-interruption`: the instance will be reclaimed. `rebalance`: the risk has risen, and the pool's
+    `interruption.rebalance` decides the response."""
     deadline: Timestamp | None = None
-    """When the machine is taken away."""
+    """When the instance will be reclaimed. The drain ends 30 seconds earlier."""
     noticed_at: Timestamp | None = None
-    """When the provider gave the notice."""
+    """When the provider issued the notice."""
     source: Literal["agent", "person", "api"] = "api"
+    """Who reported the notice: the node's agent, a person with `rmctl interrupt`, or another API client."""
     reason: Text = ""
+    """A note for people."""
     strategies: dict[JobName, Strategy] = Field(default_factory=dict)
+    """Migration strategies for individual jobs, by BUNDLE/ROLE/JOB. They override the jobs' `migrationStrategy`."""
     lapse_after_seconds: Count = LAPSE_SECONDS
-    """After the deadline, or after the end of the drain if there is none, the node counts as usable again."""
+    """If the node still exists this long after the deadline, or after the end of the drain if there is no deadline, the
+    notice lapses and the node accepts jobs again."""
 
 
 class DrainSummary(Frozen):
+    """The drain of an interrupted node."""
+
     name: str
+    """The name of the drain."""
     uid: str = ""
+    """Its UID."""
     phase: DrainPhase
+    """Its phase."""
 
 
 class HostedJob(Frozen):
-    """A job by its name on the wire. `reclaims` is its `restarts.reclaimed` from when it was first seen."""
+    """A job on an interrupted node."""
 
     name: str
+    """The job's resource name, as BUNDLE.ROLE.JOB."""
     project: str
+    """The job's project."""
     reclaims: int = 0
+    """The job's `restarts.reclaimed` when the interruption first saw it. A later increase means that the job was lost,
+    not moved."""
 
     @property
     def ref(self) -> Ref:
@@ -54,21 +70,31 @@ class HostedJob(Frozen):
 
 
 class InterruptionStatus(Status):
-    """`outcome` is set once the interruption is over: the machine was taken away, was not, or a person ended it."""
+    """The observed state of an interruption."""
 
     node_id: str = ""
+    """The affected node."""
     kind: NoticeKind = "spot-interruption"
+    """The kind of the notice."""
     deadline: Instant | None = None
+    """When the instance will be reclaimed."""
     noticed_at: Instant | None = None
+    """When the notice was issued."""
     lapses_at: Instant | None = None
+    """When the notice lapses if the node still exists."""
     drain: DrainSummary | None = None
+    """The drain that moves the node's jobs."""
     made_drain: bool = False
-    """Whether the drain began for this interruption, and ends with it."""
+    """Whether the interruption created that drain, which then ends with it."""
     jobs: tuple[HostedJob, ...] = ()
-    """Jobs that were on the node and have not left it yet."""
+    """The jobs that have not left the node yet."""
     lost_jobs: tuple[str, ...] = ()
+    """The jobs that could not be moved in time."""
     moved_jobs: tuple[str, ...] = ()
+    """The jobs that left the node in time."""
     outcome: Literal["nodeGone", "lapsed", "withdrawn"] | None = None
+    """Set once the interruption is over. `nodeGone`: the instance was reclaimed. `lapsed`: it was not. `withdrawn`: an
+    operator uncordoned the node."""
 
 
 class Interruption(Resource[InterruptionSpec, InterruptionStatus]):

@@ -18,57 +18,77 @@ Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopp
 
 
 class Forbid(Frozen):
-    """Domains of the primary that the backup is to stay out of, best effort."""
+    """The failure domains of the primary replica that a backup job avoids, if possible."""
 
     same_node: Flag = "allow"
+    """`forbid` avoids the primary's nodes."""
     same_az: Flag = "allow"
+    """`forbid` avoids the primary's zones."""
     same_cloud: Flag = "allow"
+    """`forbid` avoids the primary's cloud providers."""
 
 
 class JobSpec(Work, Spec):
-    """The merged entry (template, entry, backup overrides) and what the bundle says for all of its jobs.
-
-    `coLocateWith` and `separateFrom` hold the whole group, both directions, as job names of the same role.
-    """
+    """One job of a bundle or node service: its entry merged with its template and its owner's settings."""
 
     bundle: Text
+    """The name of the bundle or node service that owns the job."""
     role: Literal["primary", "backup"]
+    """The replica that the job belongs to."""
     index: Annotated[Int, Field(ge=0, le=1)]
+    """The number of the replica: 0 for the primary, 1 for the backup."""
     pool: Text
+    """The pool in which the job runs."""
     job_name: Text
+    """The last part of BUNDLE/ROLE/JOB. For a node service, the name of the node."""
     member: Annotated[Int, Field(ge=1)] = 1
-    """Its number among the jobs of an entry with `count`."""
+    """The job's number within an entry with `count`."""
     template: Text | None = None
+    """The name of the template that the job uses, whether or not it exists."""
     files: dict[Text, JobFile] = Field(default_factory=dict)
+    """The files that are written before the job starts, by path."""
     requirements: Requirements
+    """The resources that the job needs, and its failure policy."""
     active: Bool = Field(default_factory=lambda given: given["start_mode"] == "auto")
-    """Unset, it follows `startMode`; the verbs start and stop set it."""
+    """Whether the job should run. Set by `rmctl start` and `rmctl stop`; until then it follows `startMode`."""
     restarted_at: Timestamp | None = None
+    """Set by `rmctl restart`. A later time restarts the job, or starts a run of a cron job."""
     start_date_time: Timestamp | None = None
+    """The earliest time at which the job starts."""
     schedule: Schedule | None = None
+    """When the job runs, if it is a cron job."""
     on_launch: Literal["avoidSpare", "allowSpare"] = "avoidSpare"
+    """The bundle's `onLaunch`."""
     override_reservation: Bool = False
+    """The bundle's `overrideReservation`."""
     priority: Int = 0
+    """The bundle's `priority`."""
     forbid: Forbid = Forbid()
+    """For a backup job, the rules of the bundle's `resiliencePolicy`."""
     same_az: Literal["hard", "soft", "off"] = "soft"
+    """The bundle's `intraReplicaPlacement.sameAz`."""
     co_locate_with: Names = ()
+    """All jobs of the replica that share this job's node, including those linked through other jobs."""
     separate_from: Names = ()
+    """All jobs of the replica that must not share this job's node, whichever entry states the rule."""
     exclusive: Bool = False
+    """The entry's `exclusive`."""
     single_use: Bool = False
+    """The entry's `singleUse`."""
     images: tuple[Text, ...] = ()
+    """The job's `image` and its template's `images`. The scheduler prefers nodes that have them."""
     node: Text | None = None
-    """The only node on which it may run."""
+    """The node that the job is pinned to."""
     peers: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
-    """The places of the jobs that its texts refer to. While one of them has none yet, the job does not start."""
+    """The current addresses of the jobs that this job references, by reference. The job does not start while one of
+    them has none."""
     node_service: Bool = False
-    """Whether it is one of a node service, which `bundle` names then."""
+    """Whether a node service owns the job."""
     placing_stopped: Bool = False
-    """The bundle is broken: running instances stay, nothing is placed any more."""
+    """Set while the bundle is broken: a running instance continues, but no new one is scheduled."""
     history_generation: Count = 0
-    """Generation of the bundle.
-
-    A higher one clears the restart history and a terminal verdict, and restarts nothing.
-    """
+    """The generation of the job's owner. An increase clears the restart history and a terminal failure without
+    restarting a running instance."""
 
     def secret_keys(self) -> Iterator[tuple[str, SecretKey]]:
         yield from super().secret_keys()
@@ -88,86 +108,118 @@ class JobSpec(Work, Spec):
 
 
 class LastExit(Frozen):
-    """How the last instance ended; `ranSeconds` by its node's monotonic clock."""
+    """How an instance ended."""
 
     at: Instant
+    """When the instance ended."""
     code: int | None = None
+    """The exit code, if the process exited."""
     signal: int | None = None
+    """The number of the signal that killed the process, if one did."""
     ran_seconds: Number = 0
+    """How long the instance ran."""
     node: str = ""
+    """The node on which it ran."""
     instance_key: str = ""
+    """Its `instanceKey`."""
     attempt: int = 0
+    """Its attempt number."""
     reason: str = ""
+    """The cause, if the exit code or signal does not tell it, such as the loss of the node."""
 
 
 class Restarts(Frozen):
-    """`at` holds the restarts inside the trailing hour that count against the ceiling; the rest are lifetime counts."""
+    """A job's restart history."""
 
     last_hour: int = 0
+    """The number of restarts within the last hour that count against the limit."""
     ceiling: int | None = None
+    """The restart limit per hour. Unset for a job that is never restarted, and for a node service."""
     at: tuple[Instant, ...] = ()
+    """The times of the restarts that count against the limit."""
     failed: int = 0
+    """The total number of restarts after a failure."""
     lost: int = 0
+    """The total number of restarts after the loss of a node."""
     reclaimed: int = 0
+    """The total number of restarts after a provider reclaimed the instance. They do not count against the limit."""
     moved: int = 0
+    """The total number of moves to another node, by a migration or a drain. They do not count against the limit."""
 
 
 class Refusal(Frozen):
-    """A node that lacks the program of the job, its image, or a file or folder that it needs."""
+    """A node that cannot start the job because it lacks its program, its image, a file or a directory."""
 
     node: str
+    """The name of the node."""
     reason: str
+    """The agent's error message."""
     at: Instant
+    """When the agent refused the start."""
     image: bool = False
-    """The node cannot get the image."""
+    """Whether the node could not pull the image."""
     unshared: bool = False
-    """The agent does not share a folder of the node that the container uses."""
+    """Whether the container mounts a host directory that the agent does not share."""
 
 
 class TakenFrom(Frozen):
-    """A reservation that a job takes its room from, and leaves when it ends."""
+    """The reservation that supplies a job's capacity."""
 
     name: str
+    """The name of the reservation."""
     uid: str
+    """The UID of the reservation."""
     until: Instant | None = None
+    """When the reservation ends, and the job has to leave it."""
 
 
 class Run(Frozen):
-    """One run of a job by the clock. All its tries have the same time."""
+    """One run of a cron job, including its retries."""
 
     time: Instant
-    """When it was due; for a run by `rmctl restart`, when that was requested."""
+    """When the run was due, or when `rmctl restart` requested it."""
     requested: bool = False
-    """`rmctl restart` asked for it."""
+    """Whether `rmctl restart` requested the run."""
     outcome: Literal["open", "succeeded", "failed", "missed", "stopped"] = "open"
+    """The result of the run. `open` means that it is waiting to start or running, and `missed` that it did not start in
+    time."""
     started_at: Instant | None = None
+    """When the run started."""
     ended_at: Instant | None = None
+    """When the run ended."""
     ran_seconds: Number = 0
-    """Of its last try, by the clock of the node."""
+    """How long its last attempt ran, measured on the node."""
     node: str = ""
+    """The node on which it ran."""
     failures: int = 0
+    """The number of failed attempts."""
     detail: str = ""
-    """The exit of its last try, or why it did not start or was stopped."""
+    """How the last attempt ended, or why the run did not start or was stopped."""
     skipped: int = 0
-    """Times that were left out while it was going, or missed after it."""
+    """The number of scheduled times that were skipped while this run was active, or missed after it."""
 
 
 class Clock(Frozen):
-    """Where a job stands in its schedule. `runs` are the last ten that are over, the newest first."""
+    """The state of a cron job's schedule."""
 
     next_run_time: Instant | None = None
+    """When the next run is due."""
     last_run_time: Instant | None = None
+    """When the latest run was due."""
     last_success_time: Instant | None = None
+    """When the latest successful run was due."""
     run: Run | None = None
-    """The run that waits for its start or is going."""
+    """The run that is waiting to start or running."""
     runs: tuple[Run, ...] = ()
+    """The last ten finished runs, newest first."""
     since: Instant = 0
-    """Only later times are due: the last one that ran or was left out, or when the schedule was set."""
+    """Only later times are due. The last time that was run or skipped, or when the schedule was set."""
     timetable: str = ""
-    """The cron text, the time zone and the `startDateTime` that `since` belongs to."""
+    """The cron expression, time zone and `startDateTime` that `since` belongs to."""
     restarted_at: Instant | None = None
-    """The last `restartedAt` that was obeyed."""
+    """The latest `spec.restartedAt` that has been acted on."""
     suspended: bool = False
+    """Whether the schedule is suspended because the job is stopped."""
 
     @property
     def problem(self) -> Run | None:
@@ -192,42 +244,45 @@ MOVE_ENDS: frozenset[str] = frozenset({"done", "aborted", "lost"})
 
 
 class MoveStep(Frozen):
-    """A phase of a move; `deadline` is when it is given up, or goes on without an answer."""
+    """One phase of a move."""
 
     name: MovePhase
+    """The name of the phase."""
     started_at: Instant
+    """When the phase began."""
     deadline: Instant | None = None
+    """When the phase times out."""
 
 
 class Move(Frozen):
-    """The latest move of a job from one node to another.
-
-    It stays until its migration has copied the outcome and nothing is left to stop or to resume. `target` is None until
-    there is a place.
-    """
+    """A job's latest move between nodes."""
 
     migration: str
-    """Name of the migration."""
+    """The name of the migration that requested the move."""
     number: int
-    """Counts the moves of the job. The agents go by it: a message of an earlier move changes nothing."""
+    """The sequence number of the move. Agents ignore messages from an earlier move."""
     strategy: Literal["stopThenStart", "overlap", "handover"]
+    """The migration strategy in use."""
     steps: tuple[MoveStep, ...]
-    """The phases so far, the present one last."""
+    """The phases so far, with the current one last."""
     source: str = ""
-    """Instance id of the old instance; empty until the move has begun."""
+    """The ID of the old instance. Empty until the move has begun."""
     source_node: str = ""
+    """The node that the job is leaving."""
     target: str | None = None
-    """Instance id of the new instance."""
+    """The ID of the new instance. Unset until a node has been chosen."""
     target_node: str | None = None
+    """The node that the job is moving to."""
     gpu_index: int | None = None
+    """The index of the new instance's first GPU on its node."""
     reservation: TakenFrom | None = None
-    """What the new instance takes its room from."""
+    """The reservation that supplies the new instance's capacity."""
     reason: str = ""
-    """Why it was aborted, was lost, or waits."""
+    """Why the move is waiting, was aborted, or was lost."""
     ready: bool = False
-    """The new instance is ready for the old one to stop."""
+    """Whether the new instance is ready, so that the old one can stop."""
     refused: tuple[str, ...] = ()
-    """Migrations that came while this one was under way."""
+    """The migrations that were refused because this move was in progress."""
 
     @property
     def phase(self) -> MovePhase:
@@ -239,68 +294,101 @@ class Move(Frozen):
 
 
 class JobStatus(Status):
+    """The observed state of a job."""
+
     phase: Phase = "pending"
+    """`dormant`: stopped, or waiting for `rmctl start`. `scheduled`: waiting for its start time. `pending`: waiting for
+    a node. `starting`, `running`, `stopping`: the state of its instance. `backoff`: waiting to restart after a failure.
+    `dropped`: failed for good. `completed`: exited successfully."""
     node: str | None = None
+    """The node that the job is assigned to."""
     tier: str | None = None
+    """The tier of that node."""
     zone: str | None = None
+    """The zone of that node."""
     address: str | None = None
+    """The address of that node."""
     instance_key: str | None = None
+    """The name of the current instance: the job's role, followed by `@MIGRATION` if a migration started it."""
     instance_id: str | None = None
+    """The ID of the current instance, which is new at every start. The job receives it as `RM_INSTANCE`."""
     run_generation: int = 0
+    """The generation of the spec with which the current run began."""
     run_fingerprint: str = ""
+    """A digest of the spec fields whose change restarts the job, as the current instance has them."""
     attempt: int = 0
+    """The number of the current start within this run, from 1. The job receives it as `RM_ATTEMPT`."""
     issued: int = 0
-    """The highest attempt of this run that an instance was given; the target of a move has one of its own."""
+    """The highest attempt number issued in this run. The new instance of a move has its own."""
     pid: int | None = None
+    """The ID of the job's process on its node."""
     started_at: Instant | None = None
+    """When the current instance started."""
     ready_at: Instant | None = None
+    """When the current instance became ready."""
     ports: tuple[str, ...] = ()
+    """The host ports that the job holds."""
     peers: dict[Text, Text] = Field(default_factory=dict)
-    """The addresses of other jobs with which it was started."""
+    """The addresses of other jobs with which the current instance was started, by reference."""
     gpu_index: int | None = None
+    """The index of the job's first GPU on its node."""
     devices: tuple[str, ...] = ()
+    """The IDs of the devices that the job holds."""
     reservation: TakenFrom | None = None
+    """The reservation that supplies the job's capacity."""
     restarts: Restarts = Restarts()
+    """The job's restart history."""
     next_start_at: Instant | None = None
+    """When the current backoff ends."""
     last_exit: LastExit | None = None
+    """How the previous instance ended."""
     migration: str | None = None
-    """Name of the migration that moves the job."""
+    """The name of the migration that is moving the job."""
     move: Move | None = None
+    """The latest move. It is retained until the migration has recorded the outcome and no instance remains to be
+    stopped or resumed."""
     moves_made: int = 0
-    """The number of the latest move."""
+    """The sequence number of the latest move."""
     waiting_since: Instant | None = None
+    """When the job began to wait for a node."""
     plans: int = 0
+    """The number of scheduling attempts that have found no node since then."""
     decision: str | None = None
+    """The ID of the event that records the latest scheduling decision."""
     consecutive_failures: int = 0
+    """The number of failures in a row, which determines the backoff."""
     owes_restart: bool = False
-    """The next start counts against the ceiling."""
+    """Whether the next start counts against the restart limit."""
     ever_ran: bool = False
+    """Whether the job has ever run. From then on `onRuntimeFailure`, not `onLaunch`, governs its use of hot spares."""
     excluded_node: str | None = None
-    """Left out of the first placement after a failure or a refusal there."""
+    """The node that the next scheduling attempt avoids, because the job failed or was refused there."""
     excluded_reason: str | None = None
+    """Why `excludedNode` is avoided."""
     refusals: tuple[Refusal, ...] = ()
-    """Nodes that cannot start the job, the latest last. They are avoided for an hour."""
+    """The nodes that could not start the job, oldest first. Each is avoided for an hour."""
     machines_at: tuple[Instant, ...] = ()
-    """When machines were ordered for this job within the last hour."""
+    """When instances were launched for this job within the last hour."""
     planned_at: Instant | None = None
-    """When a plan last found no place."""
+    """When a scheduling attempt last found no node."""
     image_digest: str | None = None
-    """The version of the image that was ready in this run. Restarts after a failure use it."""
+    """The digest of the image with which this run became ready. Restarts after a failure reuse it."""
     kept: bool = False
-    """The old run goes on and is ready while the image of the new one is being pulled, or its files are written."""
+    """Whether the old instance keeps serving while the new image is being pulled or the new files are being written."""
     files_generation: int = 0
-    """The generation whose files were last written beside a running instance."""
+    """The generation whose files were last written for a running instance."""
     next_node: str | None = None
-    """The node that has the image of the new run, until that is placed."""
+    """The node that has pulled the image for the new run, until that run is scheduled."""
     data_node: str | None = None
-    """The node with the volumes of the job, which runs nowhere else."""
+    """The node that holds the job's named volumes. The job runs nowhere else."""
     history_generation: int = 0
-    """The `historyGeneration` of the spec that the restart history belongs to."""
+    """The `spec.historyGeneration` that the restart history belongs to."""
     terminal: str | None = None
-    """Why this job will not go on by itself: `Dropped`, `RestartCeiling`, `InvalidSpec`, then the words."""
+    """Why the job is no longer restarted: `Dropped`, `RestartCeiling` or `InvalidSpec`, followed by a message."""
     schedule: Clock | None = None
-    """None for a job without a schedule, and for the backup of one."""
+    """The state of the job's schedule. Set only for a cron job in the primary replica."""
     extra: dict[str, Text] = Field(default_factory=dict)
+    """Reserved; always empty."""
 
     @property
     def next_attempt(self) -> int:

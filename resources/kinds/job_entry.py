@@ -6,9 +6,11 @@ import re
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, StrictInt, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, GetJsonSchemaHandler, StrictInt, model_validator
+from pydantic_core import CoreSchema
 
 from rmctl.resources.cron import Cron, TimeZone
+from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.kinds.job_files import Files, ReloadSignal
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
@@ -190,19 +192,31 @@ REFUSED_FIELDS = {
 
 
 class SecretKey(Frozen):
+    """A reference to one value of a secret in the same project."""
+
     secret: Text
+    """The name of the secret."""
     key: Text
+    """The key within the secret."""
 
 
 class Probe(Frozen):
-    """One of `exec`, `tcp`, `http`; seconds for the periods, `failures` misses in a row count as one."""
+    """A periodic health check. Set exactly one of `exec`, `tcp` and `http`."""
 
     exec: Command | None = None
+    """A command that exits with 0 while the job is healthy. It runs inside the container if the job has one. Set
+    exactly one of `exec`, `tcp` and `http`."""
     tcp: Annotated[Int, Field(ge=1, le=65535)] | None = None
+    """A port on the job's node that accepts connections while the job is healthy."""
     http: Text | None = None
+    """A path such as `/healthz`, requested on the job's first TCP host port, or an `http://` URL whose host is
+    `localhost`, a loopback address or `${node.address}`. A 2xx or 3xx response is a success."""
     period_seconds: Annotated[Number, Field(gt=0, le=3600)] = 5
+    """The interval between checks."""
     grace_seconds: Annotated[Number, Field(gt=0, le=86400)] = 60
+    """The time allowed for the first success, counted from the start of the process."""
     failures: Annotated[Int, Field(ge=1, le=1000)] = 3
+    """The number of consecutive failed checks after which the probe fails."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Probe:
@@ -214,14 +228,24 @@ class Probe(Frozen):
 
 
 class Container(Frozen):
-    """How the container of an `image` runs. `volumes` has names, or folders of the node, by path in the container."""
+    """Options for a job that runs an image."""
 
     entrypoint: Command | None = None
+    """Replaces the image's entry point; `command` supplies its arguments. `${...}` references are not substituted
+    here."""
     login: SecretKey | None = None
+    """A secret that holds `USER:PASSWORD` for the registry. If unset, the credentials of the agent's user apply."""
     pull: Literal["ifMissing", "always"] = "ifMissing"
+    """`ifMissing` pulls only an image that the node lacks. `always` also checks the registry for a newer image after
+    each change or `rmctl restart`, until the job has become ready."""
     network: Literal["bridge", "host"] | None = None
+    """`bridge` gives the container its own network; `host` shares the node's. If unset, the container engine's default
+    applies."""
     user: Annotated[PlainText, Field(min_length=1)] | None = None
+    """The user to run as, or `USER:GROUP`, by name or number. Defaults to the image's user."""
     volumes: Annotated[dict[Text, Text], AfterValidator(_volumes)] = Field(default_factory=dict)
+    """Mounts, keyed by the absolute path in the container. A value is either a volume name, which ties the job to the
+    node that holds the volume, or a host directory that the agent shares with `--share`."""
 
     @property
     def keeps_data(self) -> bool:
@@ -234,14 +258,16 @@ class Container(Frozen):
 
 
 class Schedule(Frozen):
-    """The times at which a job runs."""
+    """When a cron job runs."""
 
     cron: Cron
+    """A cron expression with five fields: minute, hour, day of month, month and day of week."""
     time_zone: TimeZone = "UTC"
+    """The IANA time zone in which `cron` is evaluated."""
     start_within_seconds: Annotated[Number, Field(ge=60, le=MOST_LATE_SECONDS)] = 3600
-    """A run that has not started this long after its time is left out."""
+    """A run that has not started this long after it was due is recorded as missed."""
     overlap: Literal["skip", "replace"] = "skip"
-    """If the previous run is still going: leave the new one out, or stop the old one."""
+    """What to do if the previous run is still active: `skip` the new run, or `replace` the old one."""
 
 
 def _schedule(value: object) -> object:
@@ -250,8 +276,57 @@ def _schedule(value: object) -> object:
     return value
 
 
-class Requirements(Frozen):
-    """The resources that a job needs, and the handling of its failures. Capacity in vCPU."""
+class PartialRequirements(Frozen):
+    """The resources that a job needs, and its failure policy. Unset fields come from the template or the defaults."""
+
+    required_capacity: Vcpu | None = None
+    """The CPU capacity to reserve, in vCPU, in steps of 0.001."""
+    required_cores: Cores | None = None
+    """The number of whole cores to reserve."""
+    required_memory_mib: Annotated[Memory | None, Field(alias="requiredMemoryMiB")] = None
+    """The memory to reserve. Unless it is 0, it is also the limit of a container, and of a process if the agent runs
+    under systemd."""
+    required_capabilities: Capabilities | None = None
+    """Capabilities that the node must have, as set by `rmctl agent --capability`."""
+    required_host_ports: Ports | None = None
+    """Node ports to reserve exclusively, as `PORT/tcp`, `PORT/udp` or `PORT/sctp`. `8180:80/tcp` forwards node port
+    8180 to container port 80. `8101+/tcp` gives the jobs of an entry with `count` the ports 8101, 8102 and so on."""
+    required_gpu_capacity: GpuPart | None = None
+    """The share of one GPU to reserve; 1 is the whole device."""
+    required_gpu_model: Annotated[Text, Field(min_length=1)] | None = None
+    """The GPU model that the job needs, such as `H100`. Requires `requiredGpuCapacity` or the capability
+    `norsk.io/nvidia-gpu`."""
+    devices: Annotated[tuple[DeviceAsk, ...], Field(max_length=6)] | None = None
+    """Devices to reserve on the job's node."""
+    on_runtime_failure: OnFailure | None = None
+    """What happens when the job fails or its node is lost. `avoidSpare` restarts it, using a hot spare only if no other
+    node fits; `preferSpare` restarts it on a hot spare if possible; `drop` does not restart it."""
+    essential: Bool | None = None
+    """Whether the bundle is marked as broken once this job has failed for good. Defaults to false in an entry whose
+    `count` is above 1."""
+    max_restarts_per_hour: Annotated[Int, Field(ge=0, le=1_000_000)] | None = None
+    """The number of restarts allowed within an hour; one more failure stops the job for good. Node losses count;
+    migrations, drains and reclaimed instances do not. Defaults to the pool's limit."""
+
+    @classmethod
+    def defaults(cls) -> dict[str, Any]:
+        """The values that a job gets for the requirements that neither its entry nor its template sets."""
+        stated = Requirements.model_validate(DEFAULT_REQUIREMENTS)
+        return stated.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, core_schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
+        """Show the defaults that take effect, instead of the None that stands for an unset field."""
+        schema = handler(core_schema)
+        properties = handler.resolve_ref_schema(schema)["properties"]
+        for name, value in cls.defaults().items():
+            if "default" in properties.get(name, ()):
+                properties[name]["default"] = value
+        return schema
+
+
+class Requirements(PartialRequirements):
+    """The resources that a job needs, and its failure policy, after its template and the defaults are applied."""
 
     required_capacity: Vcpu
     required_cores: Cores = 0
@@ -278,50 +353,60 @@ class Requirements(Frozen):
         return tuple(map(host_port, self.required_host_ports))
 
 
-class PartialRequirements(Frozen):
-    """The resources that a job needs, and the handling of its failures. Capacity in vCPU."""
-
-    required_capacity: Vcpu | None = None
-    required_cores: Cores | None = None
-    required_memory_mib: Annotated[Memory | None, Field(alias="requiredMemoryMiB")] = None
-    required_capabilities: Capabilities | None = None
-    required_host_ports: Ports | None = None
-    required_gpu_capacity: GpuPart | None = None
-    required_gpu_model: Annotated[Text, Field(min_length=1)] | None = None
-    devices: Annotated[tuple[DeviceAsk, ...], Field(max_length=6)] | None = None
-    on_runtime_failure: OnFailure | None = None
-    essential: Bool | None = None
-    max_restarts_per_hour: Annotated[Int, Field(ge=0, le=1_000_000)] | None = None
-
-
 class LogSettings(Frozen):
-    """How much of the output of a job each node keeps; the oldest goes first."""
+    """Retention of a job's output."""
 
     keep_mib: Annotated[Int, Field(alias="keepMiB", ge=1, le=1_000_000)] = 50
+    """The amount of the job's output that each node retains. The oldest output is discarded first."""
 
 
 class Work(Frozen):
-    """The fields of a job entry that a template may give as defaults."""
+    """The fields that a job entry, a template and a job have in common."""
 
     command: Command | None = None
+    """The program and its arguments, run without a shell. It must stay in the foreground. With `image`, it replaces the
+    image's command. A job needs `command` or `image`, from its entry or its template."""
     image: Annotated[Text, Field(min_length=1)] | None = None
+    """A container image, such as `nginx:1.27`. If set, the job runs in a container."""
     container: Container | None = None
+    """Container options. Requires `image`."""
     working_dir: WorkingDir = "."
+    """The working directory, relative to the job's directory on the node. An absolute path requires `image`."""
     env: Environment = Field(default_factory=dict)
+    """Environment variables. Names that start with `RM_` or `NORSK_` are reserved."""
     secret_env: Annotated[dict[Text, SecretKey], AfterValidator(_environment)] = Field(default_factory=dict)
+    """Environment variables whose values are read from secrets when the job starts."""
     parameters: dict[Text, Parameter] = Field(default_factory=dict)
+    """Values for `${param.NAME}` references. Each is also passed to the job as the environment variable
+    `RM_PARAM_NAME`, in upper case."""
     backup_parameter_overrides: dict[Text, Parameter] = Field(default_factory=dict)
+    """Values that override `parameters` in the backup replica."""
     start_mode: Literal["auto", "manual"] = "auto"
+    """`auto` starts the job immediately; `manual` leaves it dormant until `rmctl start`."""
     restart_on: Literal["failure", "always"] = "failure"
+    """With `failure`, exit code 0 completes the job. With `always`, every exit counts as a failure."""
     readiness: Probe | None = None
+    """The probe that decides when the job is ready. A job that is not ready within `graceSeconds` has failed; later
+    probe failures mark it as not ready without restarting it. Without a probe, a job is ready after one second."""
     liveness: Probe | None = None
+    """A probe whose failure restarts the job. Checks begin once the job is ready; until the first success, failures
+    within `graceSeconds` are ignored."""
     stop_grace_seconds: Annotated[Number, Field(ge=0, le=86400)] = 30
+    """The time between SIGTERM and SIGKILL when the job is stopped."""
     run_as: Annotated[Text | None, NOT_SUPPORTED] = None
+    """Rejected in new manifests, and a stored job that has it does not start. Jobs run as the agent's user, and
+    containers as `container.user`."""
     migration_strategy: Literal["stopThenStart", "overlap", "handover"] = "stopThenStart"
+    """How the job moves to another node. `stopThenStart` stops the old instance first; `overlap` stops it once the new
+    one is ready; `handover` also lets the old instance tell the new one where to resume."""
     on_disconnect: Literal["replace", "stop", "hold"] = "replace"
+    """What happens when the node is lost. `replace` starts the job elsewhere, although the old instance may still be
+    running; `stop` has the agent stop the old instance first; `hold` waits until the node returns or an operator
+    declares it lost."""
     log: LogSettings = LogSettings()
+    """Retention of the job's output."""
     reload_signal: ReloadSignal | None = None
-    """If only texts of files have changed, they are written and this signal is sent, instead of a restart."""
+    """If set, a change to the text of `files` rewrites them and sends this signal instead of restarting the job."""
 
     @model_validator(mode="after")
     def _parameters(self) -> Work:
@@ -354,9 +439,11 @@ class Work(Frozen):
 
 
 class GivenWork(Work):
-    """Work as people write it, with the texts of its files."""
+    """Work as a manifest states it, with the texts of its files."""
 
     files: Files
+    """Files to write before the job starts, keyed by a path relative to the job's directory, or by an absolute path in
+    its container. A string value is short for `{text: ...}`."""
 
     @property
     def texts(self) -> Iterator[str]:
@@ -370,20 +457,33 @@ class GivenWork(Work):
 
 
 class JobEntry(GivenWork):
-    """One job of a bundle as an operator writes it. `template` defaults to the job's own name."""
+    """One job of a bundle, or several identical jobs with `count`."""
 
     job_name: JobName
+    """The job's name, unique within the bundle: the last part of BUNDLE/ROLE/JOB."""
     template: Text | None = None
+    """The template that supplies the fields this entry omits. Defaults to the template named like the job, if there is
+    one."""
     count: Annotated[Int, BeforeValidator(_count), Field(ge=1, le=MOST_JOBS)] = 1
-    """How many jobs it makes in each copy: `web`, `web-2`, `web-3` and so on."""
+    """The number of identical jobs per replica, named `web`, `web-2`, `web-3` and so on."""
     node: JobName | None = None
+    """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""
     co_locate_with: Names = ()
+    """Jobs of the same replica that must run on the same node as this one. The group is scheduled as a unit."""
     separate_from: Names = ()
+    """Jobs of the same replica that must not share a node with this one. An entry with `count` may name itself to
+    spread its jobs."""
     exclusive: Bool = False
+    """Reserve a whole node for this job and the jobs co-located with it."""
     single_use: Bool = False
+    """Terminate the instance that was launched for this job once the job has left it. Requires `exclusive`."""
     start_date_time: Text | None = None
+    """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
     schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None
+    """Makes the job a cron job, which runs at these times in the primary replica only."""
     requirements: PartialRequirements = PartialRequirements()
+    """The resources that the job needs, and its failure policy. If set, it replaces the template's `requirements`,
+    except that `requiredCapacity` and `onRuntimeFailure` are still inherited."""
 
     @model_validator(mode="after")
     def _rules(self) -> JobEntry:

@@ -24,18 +24,22 @@ ReloadSignal = Literal["HUP", "USR1", "USR2"]
 
 
 class FileSource(Frozen):
-    """The content of a file: a text, or the value of a secret. In a text, `fill` replaces `${…}` references.
-
-    With `each`, the text is repeated for every job of that entry, with `${each.address}` and `${each.port}`.
-    `from` names a file beside the manifest: `rmctl apply` reads it and sends its text.
-    """
+    """The content of a file: literal text, a local file, or the value of a secret."""
 
     from_: Annotated[Text | None, Field(alias="from")] = None
+    """A text file in the manifest's directory or below it. `rmctl apply`, `diff` and `plan` read it and send its
+    content as `text`; the server does not accept this field."""
     text: Text | None = None
+    """The content of the file. Written verbatim unless `fill` or `each` is set."""
     fill: Bool = False
+    """Substitute `${...}` references in `text`, as in `env`."""
     each: Annotated[Text, Field(min_length=1)] | None = None
+    """The name of a job entry. `text` is repeated for each of its jobs, with `${each.address}` and `${each.port}`
+    substituted. Implies `fill`."""
     secret: Text | None = None
+    """The secret whose value is the content of the file. Requires `key`."""
     key: Text | None = None
+    """The key within `secret`."""
 
     @model_validator(mode="after")
     def _one_source(self) -> FileSource:
@@ -65,18 +69,22 @@ class FileSource(Frozen):
 
 
 class JobFile(Frozen):
-    """A file of a job. Its text is stored once under its digest, and a secret is read when the file is written."""
+    """A file of a job. Its text is stored once under its digest; a secret is read when the file is written."""
 
     digest: Text | None = None
-    """SHA-256 of the text, in hex."""
+    """The SHA-256 digest of the text, in hex. Unset for a secret."""
     bytes: Count = 0
+    """The size of the text."""
     fill: Bool = False
+    """Whether `${...}` references in the text are substituted."""
     each: Text | None = None
-    """The entry for whose jobs the text is repeated."""
+    """The job entry for whose jobs the text is repeated."""
     secret: Text | None = None
+    """The secret whose value is the content of the file."""
     key: Text | None = None
+    """The key within `secret`."""
     template: Text | None = None
-    """The template that gives the file."""
+    """The template that supplies the file. Unset if the job entry does."""
 
     @property
     def content(self) -> tuple[object, ...]:

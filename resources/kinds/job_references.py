@@ -18,16 +18,18 @@ FORMS = ", ".join(f"${{{PREFIX}NAME.{field}}}" for field in FIELDS)
 
 
 class Place(Frozen):
-    """Where a job is reached: known as soon as it has its room on a node."""
+    """The address of a job, known as soon as the job is assigned to a node."""
 
     job: Text
-    """As people write it: `site/primary/db`."""
+    """The job, as BUNDLE/ROLE/JOB."""
     node: Text = ""
+    """The node that the job is assigned to."""
     address: Text
+    """The node's address."""
     port: Annotated[Int, Field(ge=1, le=65535)] | None = None
-    """Its first host port."""
+    """The job's first host port."""
     moved_from: Text | None = None
-    """The node on which it was before."""
+    """The node that the job was assigned to before."""
 
     def __str__(self) -> str:
         host = f"[{self.address}]" if ":" in self.address else self.address

@@ -31,23 +31,29 @@ JobName = Annotated[Text, AfterValidator(_job)]
 
 
 class Abort(Frozen):
+    """A request to abort a migration."""
+
     reason: Annotated[Text, Field(min_length=1)]
+    """Why the migration is aborted."""
 
 
 class MigrationSpec(Spec):
-    """`strategy` is by default the job's `migrationStrategy`; without `targetNodeId` the placer chooses the node.
-
-    With `force` the job is interrupted even if its other copy is not ready.
-    """
+    """A request to move one job to another node. Only `reason` and `abort` can be changed later."""
 
     job: JobName
+    """The job to move, as BUNDLE/ROLE/JOB."""
     strategy: Strategy | None = None
+    """Overrides the job's `migrationStrategy`."""
     target_node_id: Text | None = None
+    """The node to move to. If unset, the scheduler chooses one."""
     override_reservation: Bool = False
+    """Allow the job to move to an exclusive hot spare that is reserved for other templates."""
     force: Bool = False
+    """Interrupt the job even if its other replica is not ready. Requires `reason`."""
     reason: Text = ""
+    """Why the job is moved."""
     abort: Abort | None = None
-    """Asks to abort the move; refused once the job's old instance was ordered to stop."""
+    """Aborts the move. Refused once the old instance has been told to stop."""
 
     @model_validator(mode="after")
     def _force_has_a_reason(self) -> MigrationSpec:
@@ -57,22 +63,40 @@ class MigrationSpec(Spec):
 
 
 class PhaseTimes(Frozen):
+    """The timing of one migration phase."""
+
     name: MovePhase
+    """The name of the phase."""
     started_at: Instant
+    """When the phase began."""
     ended_at: Instant | None = None
+    """When the phase ended."""
     deadline: Instant | None = None
+    """When the phase times out."""
 
 
 class MigrationStatus(Status):
+    """The observed state of a migration."""
+
     phase: MovePhase = "pending"
+    """The current phase. `done`, `aborted` and `lost` are final."""
     strategy: Strategy | None = None
+    """The migration strategy in use."""
     source_node: str | None = None
+    """The node that the job is leaving."""
     source_key: str | None = None
+    """The `instanceKey` of the old instance."""
     target_node: str | None = None
+    """The node that the job is moving to."""
     target_key: str | None = None
+    """The `instanceKey` of the new instance."""
     phases: tuple[PhaseTimes, ...] = ()
+    """The phases so far, oldest first."""
     outcome: Literal["done", "aborted", "lost"] | None = None
+    """Set once the migration is over. `done`: the job moved. `aborted`: the move was called off. `lost`: both instances
+    are gone, and the job starts afresh."""
     reason: str = ""
+    """Why the migration is waiting, was aborted, or was lost."""
 
     @property
     def over(self) -> bool:

@@ -24,11 +24,17 @@ OTHERS = "a node service has one job on each node, and no others to relate it to
 
 
 class ServiceJob(Work):
-    """A job entry without a name, a schedule, and rules about other jobs."""
+    """A job entry without a name, a schedule, or rules about other jobs."""
 
     template: Text | None = None
+    """The template in project `default` that supplies the fields this job omits. Defaults to the template named like
+    the service, if there is one."""
     restart_on: Literal["always"] = "always"
+    """A node service is restarted after every exit."""
     requirements: PartialRequirements = PartialRequirements()
+    """The resources that the job needs on each node. `essential`, `maxRestartsPerHour` and `onRuntimeFailure: drop` are
+    not allowed. If set, it replaces the template's `requirements`, except that `requiredCapacity` is still
+    inherited."""
 
     @model_validator(mode="after")
     def _always_restarted(self) -> ServiceJob:
@@ -43,14 +49,14 @@ class ServiceJob(Work):
 
 
 class Update(Frozen):
-    """How a change reaches the nodes."""
+    """How a change is rolled out to the nodes."""
 
     max_unavailable: Annotated[Int, Field(ge=1, le=10_000)] = 1
-    """So many nodes at a time; the next ones when these are ready."""
+    """The number of nodes that are updated concurrently. The next ones follow once these are ready."""
 
 
 class NodeServiceSpec(Spec):
-    """The nodes, and the job that each of them gets."""
+    """A job that runs on every selected node, including nodes that join later."""
 
     refused_fields: ClassVar[Mapping[str, str]] = {
         **REFUSED_FIELDS,
@@ -61,18 +67,23 @@ class NodeServiceSpec(Spec):
         **dict.fromkeys(("colocatewith", "separatefrom", "exclusive", "singleuse"), OTHERS),
     }
     pools: Literal["all"] | None = None
+    """`all` selects the nodes of every pool. Cannot be combined with `pool`."""
     pool: Annotated[Text, Field(min_length=1)] | None = Field(
         default_factory=lambda given: pool_of("node-service", given) or None
     )
+    """The pool whose nodes run the job. Defaults to `default` unless `pools` is set."""
     tiers: tuple[Text, ...] = ()
-    """Tiers of the pool; none means all."""
+    """Restricts the service to these tiers. Empty means all tiers."""
     nodes: Annotated[Text, AfterValidator(valid_selector)] = ""
-    """A label selector; an empty one selects every node."""
+    """A label selector that restricts the service to matching nodes, such as `disk=ssd`. Empty means all nodes."""
     lifecycle: Literal["eager"] = "eager"
+    """When the job starts. `eager`, the only value, starts it as soon as a node is selected."""
     update: Update = Update()
+    """How a change is rolled out to the nodes."""
     restarted_at: Timestamp | None = None
-    """Set by `rmctl restart`."""
+    """Set by `rmctl restart`. A later time restarts the jobs, as a rollout."""
     job: ServiceJob
+    """The job that each selected node runs."""
 
     @model_validator(mode="before")
     @classmethod
@@ -98,45 +109,57 @@ class NodeServiceSpec(Spec):
 
 
 class WaitingNode(Frozen):
-    """A node on which the job does not run, and why."""
+    """A selected node on which the job is not running."""
 
     node: str
+    """The name of the node."""
     reason: str
+    """Why the job is not running there."""
 
 
 class ServiceRollout(Frozen):
-    """How far the present version has got."""
+    """The progress of the latest change."""
 
     target: str = ""
-    """The fingerprint of the version."""
+    """The fingerprint of the version that is being rolled out."""
     updating: tuple[str, ...] = ()
-    """Jobs that were ready before they got it, and are not yet again; all jobs if none was ready."""
+    """The jobs that were ready before their update and are not ready again yet; all jobs if none was ready."""
     failed: str = ""
-    """The first node on which it failed, and how. Only nodes that join are given this version then."""
+    """The first node on which the new version failed, and how. From then on only nodes that join receive this
+    version."""
 
 
 class Needs(Frozen):
-    """What the job takes on each node, with the defaults of its template."""
+    """The resources that the job takes on each node."""
 
     capacity_milli: Int = 0
+    """CPU capacity, in thousandths of a vCPU."""
     cores: Int = 0
+    """Whole cores."""
     memory_mib: Annotated[Int, Field(alias="memoryMiB")] = 0
+    """Memory."""
     ports: tuple[Text, ...] = ()
+    """Host ports."""
     labels: tuple[Text, ...] = ()
     """Labels that a node must have."""
 
 
 class NodeServiceStatus(Status):
-    """`desired` counts the selected nodes, `running` those whose job is ready, `updated` those with the new version."""
+    """The observed state of a node service."""
 
     desired: Int = 0
+    """The number of selected nodes."""
     running: Int = 0
+    """The number of nodes whose job is ready."""
     updated: Int = 0
+    """The number of nodes that have the current version."""
     waiting: tuple[WaitingNode, ...] = ()
-    """The first nodes on which the job does not run."""
+    """The first 20 selected nodes on which the job is not running."""
     rollout: ServiceRollout = ServiceRollout()
+    """The progress of the latest change."""
     needs: Needs | None = None
-    """None until the first pass."""
+    """The resources that the job takes on each node, with its template applied. Nodes hold them free for the service.
+    Unset until the first reconcile."""
 
 
 class NodeService(Resource[NodeServiceSpec, NodeServiceStatus]):

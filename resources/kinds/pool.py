@@ -31,58 +31,101 @@ LEAST_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
 
 
 class GpuShape(Frozen):
+    """The GPUs of one model in an instance type."""
+
     model: Text
+    """The GPU model, as jobs request it, such as `H100`."""
     count: Annotated[Int, Field(ge=1)]
+    """The number of GPUs of this model."""
 
 
 class InstanceShape(Frozen):
-    """One machine type that an elastic tier may launch; capacity in vCPU."""
+    """An instance type that an elastic tier may launch."""
 
     instance_type: Text
+    """The provider's name for the type, such as `m5.large`."""
     total_capacity: Annotated[Number, Field(gt=0)]
+    """Its CPU capacity, in vCPU."""
     total_cores: Count
+    """Its number of cores."""
     capabilities: tuple[Text, ...] = ()
+    """The capabilities that its nodes offer to jobs."""
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
+    """Its memory."""
     gpus: tuple[GpuShape, ...] = ()
+    """Its GPUs."""
     price_per_hour: Annotated[Number, Field(ge=0)] | None = None
+    """Its hourly price, for cost reports and `limits.spendPerHour`. An instance without a price does not count against
+    the limit."""
 
 
 class RootVolume(Frozen):
+    """The boot volume of an EC2 instance."""
+
     size_gib: Annotated[Int, Field(ge=1, alias="sizeGiB")]
+    """The size of the volume."""
     type: Text = "gp3"
+    """The EBS volume type: `gp3`, `gp2`, `io2`, `io1` or `standard`."""
     iops: Count | None = None
+    """The provisioned I/O operations per second."""
 
 
 class Machine(Frozen):
-    """What a provider needs to launch one; never credentials or addresses."""
+    """The launch settings of an elastic tier. Credentials and endpoints belong in the server's settings."""
 
     image: Text
+    """The ID of the machine image to boot. It must contain rmctl and the agent's systemd unit."""
     subnets: tuple[Text, ...] = ()
+    """The subnets to launch in. On AWS they are tried in order; on OCI the first is used."""
     security_groups: tuple[Text, ...] = ()
+    """The IDs of the security groups to attach; on OCI, network security groups."""
     instance_profile: Text | None = None
+    """The name or ARN of the instance profile to attach, for `aws` only."""
     tags: dict[Text, Text] = Field(default_factory=dict)
+    """Tags for each instance. The prefix `rmctl:` is reserved, and on AWS also `aws:`."""
 
 
 class Tier(Frozen):
-    """One homogeneous segment of capacity."""
+    """A group of nodes from one provider."""
 
     name: Annotated[Text, Field(min_length=1, max_length=63)]
+    """The name of the tier, unique within the pool."""
     kind: Literal["aws", "oci", "local-servers"]
+    """The provider of the nodes. `local-servers` are machines that you run yourself."""
     scale_out: Literal["elastic", "fixed"]
+    """A `fixed` tier consists of the nodes that join it; a pool has at most one. An `elastic` tier launches instances
+    on demand and terminates them when they are idle."""
     region: Text | None = None
+    """The cloud region to launch in. Defaults to the provider's region in the server's settings."""
     zones: tuple[Text, ...] = ()
+    """The zones to launch in. If empty, the subnets or the provider determine the zone."""
     packing_strategy: Literal["binpack", "spread"] = "binpack"
+    """`binpack` prefers the fullest node that fits; `spread` prefers the emptiest."""
     launch_mode: Literal["on-demand", "spot", "reserved"] = "on-demand"
+    """`spot` launches spot instances on AWS and preemptible instances on OCI. `reserved` launches like `on-demand`."""
     reliability: Literal["durable", "interruptible"] | None = None
+    """Whether the provider may reclaim the tier's nodes, for the bundle condition `ResilienceDegraded`. Defaults to
+    `interruptible` for `spot`, otherwise `durable`."""
     max_nodes: Count | None = None
+    """The node count at which the tier stops launching instances. If unset, there is no limit."""
     root_volume: RootVolume | None = None
+    """The boot volume, for `aws` only. Defaults to that of the image."""
     placement_lead_ms: Count | None = None
+    """How long before its start time a job may be scheduled; the pool uses the largest value of its tiers. Defaults to
+    0 for `local-servers`, otherwise 300000."""
     provision_timeout_ms: Annotated[Int, Field(gt=0)] | None = None
+    """How long jobs wait for a launched instance before they are scheduled again. Defaults to twice `placementLeadMs`,
+    but at least 600000."""
     startup_grace_ms: Annotated[Int, Field(gt=0)] | None = None
+    """How long a launched instance has to connect before it is terminated. Defaults to `provisionTimeoutMs` plus
+    300000."""
     idle_seconds: Count = 600
-    """A machine without jobs is given back after this long; 0 keeps it."""
+    """How long a launched instance may be without jobs before it is terminated. 0 keeps it indefinitely."""
     candidate_instance_types: tuple[InstanceShape, ...] = ()
+    """The instance types to launch, in order of preference: the first that fits the job is used. An elastic tier needs
+    at least one."""
     machine: Machine | None = None
+    """The launch settings, for elastic tiers only. An elastic tier without them launches nothing."""
 
     @property
     def lacks_machine(self) -> bool:
@@ -117,19 +160,29 @@ class Tier(Frozen):
 
 
 class FailurePolicy(Frozen):
+    """The restart limit for jobs with one `onRuntimeFailure` policy."""
+
     max_restarts_per_hour: Count | None = None
+    """Overrides the pool's `maxRestartsPerHour` for these jobs."""
 
 
 class FailurePolicies(Frozen):
+    """Restart limits by the jobs' `onRuntimeFailure`."""
+
     prefer_spare: FailurePolicy = FailurePolicy()
+    """The limit for jobs with `preferSpare`."""
     avoid_spare: FailurePolicy = FailurePolicy()
+    """The limit for jobs with `avoidSpare`."""
 
 
 class Disconnect(Frozen):
-    """When a node counts as silent, and when as lost; seconds since its last heartbeat."""
+    """Heartbeat timeouts."""
 
     silent_seconds: Annotated[Number, Field(gt=0)] = 15
+    """The time without a heartbeat after which a node is silent and receives no new jobs."""
     lost_seconds: Annotated[Number, Field(gt=0)] = 60
+    """The time without a heartbeat after which a node is lost and its jobs follow their `onDisconnect`. Must exceed
+    `silentSeconds`."""
 
     @model_validator(mode="after")
     def _ordered(self) -> Disconnect:
@@ -154,72 +207,121 @@ class Disconnect(Frozen):
 
 
 class Brake(Frozen):
-    """More than `lostFraction` and at least `minNodes` of a pool silent: nothing is declared lost."""
+    """The thresholds of a mass failure."""
 
     lost_fraction: Percentage = 0.2
+    """The brake engages only if more than this fraction of the pool's nodes is affected."""
     min_nodes: Annotated[Int, Field(ge=1)] = 3
+    """The brake engages only if at least this many nodes are affected."""
 
 
 class Health(Frozen):
+    """When nodes and devices count as unhealthy."""
+
     rejection_escalation_count: Annotated[Int, Field(ge=1)] = 3
+    """The number of refused starts within `rejectionBackoffMs` that makes a node unhealthy."""
     rejection_backoff_ms: Annotated[Int, Field(gt=0)] = 5000
+    """The window in which refused starts are counted."""
     unhealthy_cooldown_ms: Annotated[Int, Field(gt=0)] = 600_000
+    """How long an unhealthy node receives no new jobs."""
     device_stable_ms: Count = 60_000
-    """How long a device that was sick must report itself well before it counts again."""
+    """How long a faulty device must report as healthy before it is used again."""
 
 
 class Limits(Frozen):
+    """Limits on launching instances."""
+
     spend_per_hour: Annotated[Number, Field(ge=0)] | None = None
+    """The maximum total `pricePerHour` of the pool's instances. A launch that would exceed it is not made. If unset,
+    there is no limit."""
     machines_per_job_per_hour: Annotated[Int, Field(ge=1)] = 6
+    """The maximum number of instances launched for one job within an hour, so that a job that cannot start does not
+    keep launching more."""
 
 
 class MigrationDeadlines(Frozen):
-    """How long each phase of a move may take, in milliseconds."""
+    """The timeout of each migration phase."""
 
     placing_ms: Annotated[Int, Field(gt=0)] = 30_000
+    """The time allowed to find a target node."""
     preparing_ms: Annotated[Int, Field(gt=0)] = 600_000
+    """The time allowed for the target node to get ready to start the job."""
     awaiting_target_ms: Annotated[Int, Field(gt=0)] = 120_000
+    """With `handover`, the time allowed for the new instance to offer to take over."""
     cutover_ms: Annotated[Int, Field(gt=0)] = 30_000
+    """With `handover`, the time allowed for the new instance to take over."""
     stopping_source_ms: Annotated[Int, Field(gt=0)] | None = None
+    """The time allowed for the old instance to exit. Defaults to the job's `stopGraceSeconds` plus 15 seconds."""
     starting_target_ms: Annotated[Int, Field(gt=0)] = 120_000
+    """The time allowed for the new instance to become ready, or with `handover` to start."""
 
 
 class Window(Frozen):
+    """A recurring maintenance window."""
+
     cron: Cron
+    """When the window opens, as a cron expression with five fields."""
     time_zone: TimeZone = "UTC"
+    """The IANA time zone in which `cron` is evaluated."""
     duration_seconds: Annotated[Int, Field(gt=0)]
+    """How long the window stays open."""
 
 
 class Disruption(Frozen):
+    """Limits on moving jobs between nodes."""
+
     max_moving: Annotated[Int, Field(ge=1)] = 1
+    """The maximum number of concurrent moves in the pool."""
     windows: tuple[Window, ...] = ()
+    """The maintenance windows in which drains move jobs. Empty means at any time. `rmctl migrate`, forced drains and
+    interruptions do not wait for a window."""
 
 
 class InterruptionRule(Frozen):
-    """What follows a notice that a machine runs a higher risk of being taken away."""
+    """The response to a provider's notices."""
 
     rebalance: Literal["drain", "cordon", "ignore"] = "drain"
+    """The response to a rebalance recommendation, which warns that an instance is at higher risk of being reclaimed:
+    `drain` the node, only `cordon` it, or `ignore` the notice."""
 
 
 class CustomRanking(Frozen):
+    """A ranking with criteria and weights of your own."""
+
     levels: tuple[tuple[Text, ...] | dict[Text, Number], ...]
+    """Levels of criteria, most significant first; a later level breaks the ties of an earlier one. A level is a list of
+    criteria, or a map from criterion to weight."""
     top_n: Annotated[Int, Field(ge=1)] = 1
+    """The node is chosen at random among this many best-ranked nodes."""
 
 
 class PoolSpec(Spec):
-    """A set of machines in tiers, and how jobs are spread over them."""
+    """A set of nodes, grouped into tiers, with common scheduling and failure policies."""
 
     tiers: Annotated[tuple[Tier, ...], Field(min_length=1, json_schema_extra=merged_by("name"))]
+    """The tiers, in the order in which the scheduler tries them."""
     ranking: Literal["lexicographic", "weighted"] | CustomRanking = "lexicographic"
+    """How the nodes that fit a job are compared. `lexicographic` applies one criterion after another; `weighted` sums
+    packing, topology and spread, and picks among the best five nodes. An object defines a custom ranking."""
     max_restarts_per_hour: Count = 6
+    """The restart limit for jobs that do not set their own."""
     failure_policies: FailurePolicies = FailurePolicies()
+    """Overrides of `maxRestartsPerHour` by the jobs' `onRuntimeFailure`."""
     migration: MigrationDeadlines = MigrationDeadlines()
+    """The timeout of each migration phase."""
     disconnect: Disconnect = Disconnect()
+    """Heartbeat timeouts."""
     brake: Brake = Brake()
+    """Suspends recovery during a mass failure: while too many nodes are silent, none is declared lost, and while too
+    many are unhealthy, none is replaced."""
     disruption: Disruption = Disruption()
+    """Limits on moving jobs between nodes."""
     interruption: InterruptionRule = InterruptionRule()
+    """The response to a provider's notices."""
     limits: Limits = Limits()
+    """Limits on launching instances."""
     health: Health = Health()
+    """When nodes and devices count as unhealthy."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -245,57 +347,83 @@ class PoolSpec(Spec):
 
 
 class BackOff(Frozen):
-    """A type of machine that the cloud does not have in a place, a subnet or zone, until then."""
+    """An instance type that is not launched in one location for a while, because the provider refused it."""
 
     instance_type: str
+    """The instance type."""
     zone: str = ""
+    """The zone or subnet. Empty means the whole tier."""
     until: Instant
+    """When launches are tried again."""
     reason: str = ""
+    """The provider's error message."""
 
 
 class Spend(Frozen):
-    """Prices per hour of the machines that this server has ordered, as far as they are known."""
+    """The hourly cost of the instances that rmctl has launched."""
 
     per_hour: float = 0
+    """The total hourly price of the instances whose price is known."""
     ceiling: float | None = None
+    """The value of `limits.spendPerHour`."""
     unpriced: int = 0
-    """Machines whose price is not known."""
+    """The number of instances without a known price."""
 
 
 class TierStatus(Frozen):
+    """The observed state of a tier."""
+
     name: str
+    """The name of the tier."""
     nodes: int = 0
+    """The number of nodes, including those that are still launching."""
     prospective: int = 0
+    """The number of nodes that are still launching or booting."""
     max_nodes: int | None = None
+    """The tier's `maxNodes`."""
     free_capacity: float = 0
+    """The unallocated CPU capacity of its nodes, in vCPU."""
     price_per_hour: float | None = None
-    """Of all machines of an elastic tier whose price is known."""
+    """For an elastic tier, the total hourly price of the instances whose price is known."""
     backoff: tuple[BackOff, ...] = ()
+    """The instance types and locations that are being avoided after a failed launch."""
     refused: BackOff | None = None
-    """The last order that the server's credentials did not allow, until one succeeds or none was tried for an hour."""
+    """The last launch for which the provider rejected the server's credentials. Cleared by a successful launch, or
+    after an hour without an attempt."""
 
 
 class Reclaim(Frozen):
-    """A machine that its provider took away."""
+    """An instance that its provider reclaimed."""
 
     node: str
+    """The name of its node."""
     at: Instant
+    """When the node was lost."""
 
 
 class PoolStatus(Status):
-    """`usedCapacityFraction` is claimed over allocatable vCPU, 0 for an empty pool."""
+    """The observed state of a pool."""
 
     node_count: int = 0
+    """The number of nodes."""
     live_spares: int = 0
+    """The number of hot spares whose agents are connected."""
     spare_target: int = 0
+    """The `targetCount` of the pool's spare-pool."""
     used_capacity_fraction: float = 0
+    """`claimedCapacity` divided by `totalCapacity`; 0 for an empty pool."""
     claimed_capacity: float = 0
+    """The allocated CPU capacity, in vCPU."""
     total_capacity: float = 0
+    """The allocatable CPU capacity of all nodes, in vCPU."""
     waiting_jobs: int = 0
+    """The number of jobs that are waiting for a node."""
     tiers: tuple[TierStatus, ...] = ()
+    """The state of each tier."""
     spend: Spend | None = None
+    """The hourly cost of the launched instances. Unset if there are none and no spending limit is set."""
     reclaims: tuple[Reclaim, ...] = ()
-    """Within the last hour."""
+    """The instances that providers reclaimed within the last hour."""
 
 
 class Pool(Resource[PoolSpec, PoolStatus]):

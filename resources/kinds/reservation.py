@@ -18,37 +18,58 @@ Phase = Literal["pending", "booked", "active", "expired", "released"]
 
 
 class Gang(Frozen):
-    """So many members, each with all that is asked, near to each other by a label of their nodes if they can be."""
+    """Several identical allocations, booked all or nothing."""
 
     size: Annotated[Int, Field(ge=2, le=256)]
+    """The number of allocations."""
     domain: Annotated[Text, Field(min_length=1, max_length=317)] = "fabric.domain"
+    """A node label. If possible, all allocations are on nodes that have the same value for it."""
 
 
 class ReservedAmounts(Frozen):
-    """Thousandths of a vCPU, MiB, whole cores."""
+    """CPU and memory on one node."""
 
     vcpu_milli: Count = 0
+    """CPU capacity, in thousandths of a vCPU."""
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
+    """Memory."""
     cores: Count = 0
+    """Whole cores."""
 
 
 class ReservationSpec(Spec):
-    """The window is half open. Without a start it begins with its booking; without an end it lasts until deleted."""
+    """Devices, CPU, memory or whole nodes, held for a period of time."""
 
     pool: Annotated[Text, Field(min_length=1)]
+    """The pool to reserve in."""
     holder: Text | None = None
+    """The bundle, or the job as BUNDLE/ROLE/JOB, that may use the reservation. Any other text is only a note."""
     tenant: Text | None = None
+    """The tenant whose dedicated nodes the reservation may use."""
     devices: Annotated[tuple[DeviceAsk, ...], Field(max_length=8)] = ()
+    """The devices to reserve, all on one node."""
     amounts: ReservedAmounts = ReservedAmounts()
+    """The CPU and memory to reserve on the same node."""
     start: Timestamp | None = None
+    """When the reservation begins. Defaults to the time of booking."""
     end: Timestamp | None = None
+    """When the reservation ends; another one may start at that instant. Without `end` or `durationSeconds`, it lasts
+    until it is deleted."""
     duration_seconds: Annotated[Int, Field(ge=1, le=LONGEST_SECONDS)] | None = None
+    """The length of the reservation. Cannot be combined with `end`."""
     gang: Gang | None = None
+    """Book the request several times, all or nothing."""
     whole_node: Bool = False
+    """Reserve an empty node entirely. The node may be cordoned."""
     binding: Literal["host", "node", "kubernetes"] = "host"
+    """`host` takes devices from nodes with the capability `devices.limits`, which agents with devices have. `node`
+    takes a whole node. `kubernetes` takes nodes with the capability `binding.kubernetes`."""
     preemptible: Bool = False
+    """Yield to a reservation with `preempts` that needs the capacity."""
     preempts: Bool = False
+    """Displace preemptible reservations if nothing is free. Cannot be combined with `preemptible`."""
     idempotency_key: Annotated[Text, Field(min_length=1, max_length=255)] | None = None
+    """Accepted and ignored: the name already makes a request idempotent."""
 
     @model_validator(mode="after")
     def _something(self) -> ReservationSpec:
@@ -72,34 +93,48 @@ class ReservationSpec(Spec):
 
 
 class HeldDevice(Frozen):
-    """A device that is held whole, or `units` thousandths of it."""
+    """A reserved device."""
 
     id: str
+    """The device ID."""
     units: int = 1000
+    """The reserved share, in thousandths; 1000 is the whole device."""
 
 
 class Held(Frozen):
-    """What is held on one node."""
+    """The part of a reservation that is on one node."""
 
     node: str
+    """The name of the node."""
     devices: tuple[HeldDevice, ...] = ()
+    """The reserved devices."""
     amounts: ReservedAmounts = ReservedAmounts()
+    """The reserved CPU and memory."""
 
 
 class ReservationStatus(Status):
+    """The observed state of a reservation."""
+
     phase: Phase = "pending"
+    """`pending`: waiting for capacity. `booked`: guaranteed from a later start. `active`: in effect. `expired`: past
+    its end. `released`: being deleted."""
     allocations: tuple[Held, ...] = ()
+    """What is reserved, by node."""
     start: Instant | None = None
+    """The effective start."""
     end: Instant | None = None
+    """The effective end."""
     victims: tuple[str, ...] = ()
-    """Reservations that this one preempts, until their jobs have stopped: NAME, or PROJECT/NAME in another project."""
+    """The reservations that this one is preempting, until their jobs have stopped: NAME, or PROJECT/NAME in another
+    project."""
     preempted_by: tuple[str, ...] = ()
-    """Reservations that preempt this one, until it has a new place. Named like the victims."""
+    """The reservations that have preempted this one, until it is booked again. Named like `victims`."""
     starts_at: Instant | None = None
-    """From when it would have its place without them."""
+    """While it is preempting `victims`, the time from which it needs their capacity."""
     booked_generation: int = 0
-    """Generation of the spec that the bookings follow."""
+    """The generation of the spec that `allocations` reflects."""
     waiting_since: Instant | None = None
+    """When the reservation began to wait for capacity."""
 
 
 def name_within(project: str, other: Ref) -> str:

@@ -13,16 +13,24 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 
 class ScheduleSpec(Spec):
-    """`cron` has five fields, read in `timeZone`."""
+    """Recurring times at which resources are reconciled."""
 
     cron: Cron
+    """A cron expression with five fields: minute, hour, day of month, month and day of week. Times missed while no
+    server was running fire once afterwards."""
     time_zone: TimeZone = "UTC"
+    """The IANA time zone in which `cron` is evaluated."""
     wakes: Annotated[tuple[Wakes, ...], Field(min_length=1, max_length=100)]
+    """The resources to reconcile, in the schedule's project."""
 
 
 class ScheduleStatus(Status):
+    """The observed state of a schedule."""
+
     next_run_at: Instant | None = None
+    """When the schedule fires next."""
     last_run_at: Instant | None = None
+    """When the schedule last fired."""
 
 
 class Schedule(Resource[ScheduleSpec, ScheduleStatus]):

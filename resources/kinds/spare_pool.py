@@ -19,25 +19,31 @@ TAG = ("warmFor", "reservedFor", "exclusive")
 
 
 class SpareShape(Frozen):
-    """One of the machine types of the first elastic tier of the pool, and the region of that tier."""
+    """The instances to launch as spares."""
 
     instance_type: Annotated[Text, Field(min_length=1)]
+    """One of the `candidateInstanceTypes` of the pool's first elastic tier."""
     region: Annotated[Text, Field(min_length=1)]
+    """The region to launch in. It must match the tier's region if the tier has one."""
 
 
 class SparePoolSpec(Spec):
-    """A spare pool has the name of its pool, so that a pool has one at most."""
+    """A number of idle, booted nodes that a pool keeps ready for new and recovering jobs."""
 
     renamed_fields: ClassVar[Mapping[str, str]] = {"spec": "shape"}
     pool: Annotated[Text, Field(min_length=1)]
+    """The pool that the spares belong to. Must equal `metadata.name`, so a pool has at most one spare-pool."""
     target_count: Annotated[Int, Field(ge=0, le=MOST_SPARES)]
+    """The number of spares to maintain. A spare that receives a job is replaced."""
     shape: SpareShape
+    """The instances to launch as spares. A change affects only new spares."""
     warm_for: tuple[Text, ...] = ()
-    """Templates whose images the spares hold."""
+    """The templates whose images the spares pull in advance."""
     reserved_for: tuple[Text, ...] = ()
-    """Templates whose jobs get the spares first."""
+    """The templates whose jobs get first choice of the spares."""
     exclusive: Bool = False
-    """Whether jobs of other templates get none of the spares."""
+    """Keep out the jobs of all other templates, unless their bundle sets `overrideReservation`. Requires
+    `reservedFor`."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -57,50 +63,60 @@ def broken_tag_rules(document: Mapping[str, Any]) -> Iterable[BrokenRule]:
 
 
 class SpareNode(Frozen):
-    """`warmth` is the share of the images of `warmFor` that the node holds."""
+    """One hot spare."""
 
     name: str
+    """The name of the node."""
     ready: bool = False
     """Whether its agent has connected."""
     warmth: float = 0
+    """The fraction of the images of `warmFor` that it has pulled."""
     last_activity: Instant | None = None
-    """Since when it has been idle, or on its way."""
+    """When it became idle, or else when it was created."""
 
 
 class SpareChange(Frozen):
-    """A field of the spec that was changed."""
+    """A changed field of the spec."""
 
     field: str
+    """The name of the field."""
     before: JsonValue = None
+    """Its previous value."""
     after: JsonValue = None
+    """Its new value."""
 
 
 class SparePoolStatus(Status):
-    """`effective` counts the spares that a job could get, with the `prospective` ones, which are on their way."""
+    """The observed state of a spare pool."""
 
     target: int = 0
+    """The `targetCount` at the last reconcile."""
     effective: int = 0
+    """The number of spares that can receive a job, including those that are still launching."""
     prospective: int = 0
+    """The number of spares that are still launching."""
     warm: int = 0
-    """Spares that hold every image of `warmFor`."""
+    """The number of spares that have pulled every image of `warmFor`."""
     consumed_last_hour: int = 0
+    """The number of spares that received a job within the last hour."""
     nodes: tuple[SpareNode, ...] = ()
+    """The current spares."""
     next_attempt_at: Instant | None = None
-    """When the next machine is ordered after a failed one."""
+    """When the next launch is attempted after a failed one."""
     problem: str = ""
-    """Why the last machine did not come."""
+    """Why the last launch failed."""
     last_diff: tuple[SpareChange, ...] = ()
-    """The last change of the spec."""
+    """The fields that the last change of the spec affected."""
     consumed_at: tuple[Instant, ...] = ()
-    """Within the last hour."""
+    """When spares received a job, within the last hour."""
     replaced_at: tuple[Instant, ...] = ()
-    """When spares were ended within an hour of their order, within the last hour."""
+    """When spares were terminated less than an hour after their launch, within the last hour."""
     suggested_target: int | None = None
-    """A target under which none of those would have been ended."""
+    """A `targetCount` with which none of the spares in `replacedAt` would have been terminated."""
     ordered: Count = 0
-    """How many machines were ordered so far. The names of the nodes follow from it."""
+    """The total number of launches, from which the names of new nodes are derived."""
     applied: dict[str, JsonValue] = Field(default_factory=dict)
-    """The spec that the spares have."""
+    """The spec that was last applied to the spares."""
 
     @property
     def ready(self) -> int:

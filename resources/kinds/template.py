@@ -15,11 +15,15 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 
 class TemplateSpec(GivenWork, Spec):
-    """What jobs of many bundles have in common; an entry of a bundle names it, and says what differs."""
+    """Defaults for the job entries that name this template or are named like it."""
 
     refused_fields: ClassVar[Mapping[str, str]] = {**REFUSED_FIELDS, "schedule": NO_SCHEDULE}
     images: tuple[Text, ...] = ()
+    """Additional container images that these jobs use. Hot spares pull them in advance, and the scheduler prefers nodes
+    that have them."""
     requirements: PartialRequirements = PartialRequirements()
+    """The resources that the jobs need, and their failure policy. An entry with its own `requirements` inherits only
+    `requiredCapacity` and `onRuntimeFailure`."""
 
     @model_validator(mode="after")
     def _size(self) -> TemplateSpec:
@@ -35,7 +39,10 @@ class TemplateSpec(GivenWork, Spec):
 
 
 class TemplateStatus(Status):
+    """The observed state of a template."""
+
     images: tuple[str, ...] = ()
+    """The value of `spec.images` at the last reconcile."""
 
 
 class Template(Resource[TemplateSpec, TemplateStatus]):

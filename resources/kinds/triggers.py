@@ -23,10 +23,13 @@ def _kind(name: str) -> str:
 
 
 class Wakes(Frozen):
-    """A resource to reconcile, by kind and key."""
+    """A resource to reconcile."""
 
     kind: Annotated[Text, AfterValidator(_kind)]
+    """The kind of the resource."""
     key: Annotated[Text, Field(min_length=1, max_length=512)]
+    """Its name or key. In a webhook, `${field.field}` is replaced with that field of the delivered JSON; the resource
+    is skipped if the field is missing."""
 
 
 def ref_of(kind: str, key: str, project: str) -> Ref:

@@ -13,33 +13,41 @@ from rmctl.resources.resource import Resource, Spec, Status
 
 
 class Header(Frozen):
-    """A delivery counts only where this header has one of these values."""
+    """A filter on an HTTP header."""
 
     name: Annotated[Text, Field(min_length=1, max_length=128)]
+    """The name of the header."""
     values: Annotated[tuple[Text, ...], Field(min_length=1, max_length=64)]
+    """The accepted values."""
 
 
 class WebhookSpec(Spec):
-    """`standard` signs an id, an instant and the body; `github` signs the body alone."""
+    """An HTTP endpoint that reconciles resources whenever another system sends a signed request."""
 
     secret: SecretKey
+    """The secret with which the sender signs its requests."""
     signature: Literal["standard", "github"] = "standard"
+    """The signature scheme. `standard` uses the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`;
+    `github` uses `X-Hub-Signature-256`, which covers only the body."""
     replay_seconds: Annotated[Int, Field(ge=1, le=3600)] = 300
-    """How old a signed delivery may be, and how long its id is remembered."""
+    """The maximum age of a signed delivery, and how long its ID is remembered to detect replays."""
     only: Header | None = None
+    """Ignore deliveries unless this header has one of these values."""
     wakes: Annotated[tuple[Wakes, ...], Field(min_length=1, max_length=16)]
+    """The resources to reconcile on each delivery."""
 
 
 class WebhookStatus(Status):
-    """Deliveries so far, some seconds behind. Refused are those with a wrong signature or instant.
-
-    Unmatched are those received that lack the fields which `wakes` needs to name a resource.
-    """
+    """Delivery totals, which lag by a few seconds."""
 
     received: Int = 0
+    """The number of accepted deliveries."""
     refused: Int = 0
+    """The number of deliveries with an invalid signature or timestamp."""
     unmatched: Int = 0
+    """The number of accepted deliveries that lacked the fields which `wakes` needs to name a resource."""
     last_at: Instant | None = None
+    """When the last delivery arrived."""
 
 
 class Webhook(Resource[WebhookSpec, WebhookStatus]):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 import runpy
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
+from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.records.condition_names import CONDITION_NAMES
-from rmctl.resources.registry import KINDS
+from rmctl.resources.registry import BUILT_IN
 from tests.architecture.tree import ROOT
 
 REFERENCE = runpy.run_path(str(ROOT / "docs" / "kinds_reference.py"))
@@ -46,13 +49,41 @@ Words.
 """
 
 
-@pytest.mark.parametrize("kind", [kind.name for kind in KINDS])
-def test_the_tables_of_a_kind_are_up_to_date(kind: str) -> None:
-    path = ROOT / "docs" / "kinds" / f"{kind}.md"
+@pytest.mark.parametrize(("name", "kind"), REFERENCE["PAGES"].items())
+def test_the_tables_of_a_kind_are_up_to_date(name: str, kind: str) -> None:
+    path = ROOT / "docs" / "kinds" / f"{name}.md"
     assert path.exists(), "python docs/kinds_reference.py begins it"
     told = path.read_text(encoding="utf-8")
     assert told == REFERENCE["page"](kind, told), "python docs/kinds_reference.py writes it"
-    assert "## Conditions" in told
+    assert "## Conditions" in told or name not in BUILT_IN
+
+
+def undescribed(schema: Any, path: str) -> Iterator[str]:
+    """The fields without a description of their own, at any depth."""
+    if isinstance(schema, dict):
+        fields = schema.get("properties", {})
+        yield from (f"{path}.{name}" for name, field in fields.items() if not field.get("description"))
+        for name, inner in {**schema, **fields}.items():
+            yield from () if inner is fields or name == "default" else undescribed(inner, f"{path}.{name}")
+    elif isinstance(schema, list):
+        for inner in schema:
+            yield from undescribed(inner, path)
+
+
+@pytest.mark.parametrize("kind", ["bundle", "pull-request"], ids=["built-in kinds", "pull-request"])
+def test_every_field_has_a_description(kind: str) -> None:
+    """Write a docstring below the field. A manifest's metadata, spec and status are described by their models."""
+    schemas = REFERENCE["models_of"](kind).schemas
+    parts = {f"{name}.{part}" for name in schemas for part in ("metadata", "spec", "status")}
+    missing = [field for name, schema in schemas.items() for field in undescribed(schema, name)]
+    assert [field for field in missing if field not in parts] == []
+
+
+def test_a_field_without_a_description_is_noticed() -> None:
+    class Extended(NodeStatus):
+        novel: int = 0
+
+    assert list(undescribed(Extended.model_json_schema(), "node")) == ["node.novel"]
 
 
 def test_the_names_of_conditions_are_those_on_the_pages() -> None:

@@ -10,6 +10,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Shape
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.merge import without_nulls
+from rmctl.resources.metadata import Metadata, OwnerReference
 
 PREFIX = "rmctl.v1."
 REFERENCE = "#/components/schemas/" + PREFIX + "{model}"
@@ -26,6 +27,7 @@ FLAGS = frozenset({"uniqueItems", "additionalProperties", "writeOnly", "x-kubern
 LISTS = frozenset({"anyOf", "allOf", "oneOf"})
 PLAIN = (str, int, float, bool, type(None))
 TYPES = frozenset({"object", "array", "string", "integer", "number", "boolean", "null"})
+ENVELOPE = {"apiVersion": "The API group and version: `rmctl/v1`.", "kind": "The kind of the resource."}
 ANY_FIELDS: Document = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
 
 
@@ -36,8 +38,8 @@ def manifest_schema(kind: str, description: str) -> Document:
         "type": "object",
         "description": description,
         "properties": {
-            "apiVersion": {"type": "string"},
-            "kind": {"type": "string"},
+            "apiVersion": {"type": "string", "description": ENVELOPE["apiVersion"]},
+            "kind": {"type": "string", "description": ENVELOPE["kind"]},
             "metadata": {"allOf": [{"$ref": f"#/components/schemas/{META}"}], "default": {}},
             **parts,
         },
@@ -91,22 +93,12 @@ def to_openapi_3(schema: Any) -> Any:
 
 
 def metadata() -> Document:
-    texts = {"type": "object", "additionalProperties": {"type": "string"}}
-    return {
-        "type": "object",
-        "properties": {
-            "name": {"type": "string", "description": "A DNS label: lower case letters, digits and hyphens."},
-            "namespace": {"type": "string", "description": "The project."},
-            "labels": texts,
-            "annotations": texts,
-            "uid": {"type": "string"},
-            "resourceVersion": {"type": "string"},
-            "generation": {"type": "integer"},
-            "creationTimestamp": {"type": "string", "format": "date-time"},
-            "deletionTimestamp": {"type": "string", "format": "date-time"},
-            "finalizers": {"type": "array", "items": {"type": "string"}},
-        },
-    }
+    """The schema of `metadata`, with its models inline, since core kinds share it."""
+    schema = Metadata.model_json_schema(by_alias=True)
+    schema["properties"]["ownerReferences"]["items"] = schema.pop("$defs")[OwnerReference.__name__]
+    del schema["additionalProperties"]  # clients send further fields of Kubernetes, which the server ignores
+    converted: Document = to_openapi_3(schema)
+    return converted
 
 
 def schemas(shape: Shape) -> Document:

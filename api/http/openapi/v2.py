@@ -51,11 +51,10 @@ def _schema(schema: Document) -> bytes:
     options: list[Document] = schema.get("allOf") or schema.get("anyOf") or []
     if "$ref" not in schema and len(options) == 1:
         schema = {**schema, **options[0]}
+    found = _text(4, schema["description"]) if schema.get("description") else b""
     if "$ref" in schema:
-        return _text(1, schema["$ref"].replace("#/components/schemas/", "#/definitions/"))
-    found = b"".join(_text(19, name) for name in schema.get("required", ()))
-    if schema.get("description"):
-        found += _text(4, schema["description"])
+        return _text(1, schema["$ref"].replace("#/components/schemas/", "#/definitions/")) + found
+    found += b"".join(_text(19, name) for name in schema.get("required", ()))
     if schema.get("type"):
         found += _message(22, _text(1, schema["type"]))
     if isinstance(schema.get("additionalProperties"), dict):

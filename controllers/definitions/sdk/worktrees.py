@@ -59,28 +59,35 @@ class Claim(Frozen):
     """A worktree that the resource must remove, stored from before it is made until it is removed."""
 
     number: int
+    """The worktree's number within the resource."""
     clone: str
+    """The path of the clone that the worktree belongs to."""
     path: str
+    """The path of the worktree."""
     run: str = ""
-    """Key of the last run that it was made for."""
+    """The key of the last run that the worktree was prepared for."""
     tries: int = 0
-    """Number of failed attempts. Each attempt is an effect of its own."""
+    """The number of failed attempts. Each attempt is a separate effect."""
 
 
 class Asked(Frozen):
     """A requested run. If it has a worktree, its input holds the path as `worktree`."""
 
     key: str
+    """The key that identifies the run."""
     workflow: str
+    """The name of the workflow."""
     input: dict[str, Any]
+    """The input of the run."""
 
 
 class Occupied(Status):
     """Base class for a status used with `begun`. The resource has a finalizer exactly while `worktree` is set."""
 
     run: Asked | None = None
-    """The current run, stored before it starts. It stays if the spec changes."""
+    """The current workflow run, recorded before it starts. It continues if the spec changes."""
     worktree: Claim | None = None
+    """The git worktree that the resource has to remove, recorded before it is created."""
 
     @property
     def has_begun(self) -> bool:

@@ -10,11 +10,14 @@ SHAPE = '{"approved": true}, or {"approved": false, "words": "…"}'
 
 
 class Verdict(Frozen):
-    """`key` is that of the run, `words` the reason for a rejection."""
+    """The result of a review."""
 
     key: str
+    """The key of the review's workflow run."""
     approved: bool
+    """Whether the review approved the commit."""
     words: str = ""
+    """The reason for a rejection."""
 
 
 def verdict_of(run: Run, workflow: str) -> Verdict:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
-from typing import Annotated, Literal
+from typing import Literal
 
 from pydantic import Field
 
@@ -29,32 +29,58 @@ from rmctl.github import API, GitHub, NotAuthorised, RateLimited, connected, sit
 class PullRequestSpec(Spec):
     """The pull request, the head to merge, and the conditions for the merge."""
 
-    repository: Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]+/[A-Za-z0-9_.-]+$")]
-    number: Annotated[int, Field(ge=1)]
-    expected_head_sha: Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
-    merge_method: Literal["merge", "squash", "rebase"] = "squash"
-    require_checks: Literal["all"] | tuple[str, ...] = "all"
-    require_approvals: Annotated[int, Field(ge=0, le=100)] = 1
-    workflow: str = "repair-pull-request"
-    max_repairs: Annotated[int, Field(ge=0, le=100)] = 3
-    poll_seconds: Annotated[float, Field(ge=1, le=86_400)] = 30
-    credential: str = "GITHUB_TOKEN"
-    review: str | None = None
-    checkout: Clone | None = None
+    repository: str = Field(pattern=r"^[A-Za-z0-9_.-]+/[A-Za-z0-9_.-]+$", description="The repository, as OWNER/NAME.")
+    number: int = Field(ge=1, description="The number of the pull request.")
+    expected_head_sha: str = Field(
+        pattern=r"^[0-9a-f]{40}$", description="The commit to merge. Any other head blocks the merge."
+    )
+    merge_method: Literal["merge", "squash", "rebase"] = Field(default="squash", description="GitHub's merge method.")
+    require_checks: Literal["all"] | tuple[str, ...] = Field(
+        default="all",
+        description="The check runs that must pass: `all` that exist at the time, which may be none, or a list of "
+        "names, where a missing check counts as pending. Checks that share a name must all pass. Commit statuses "
+        "are ignored.",
+    )
+    require_approvals: int = Field(
+        default=1,
+        ge=0,
+        le=100,
+        description="The number of approvals of this commit by reviewers with write access. A request for changes "
+        "from one of them blocks the merge.",
+    )
+    workflow: str = Field(
+        default="repair-pull-request",
+        description="The repair workflow, which runs when checks have failed and none is still running. The default "
+        "reruns the failed GitHub Actions jobs.",
+    )
+    max_repairs: int = Field(default=3, ge=0, le=100, description="The maximum number of repairs per commit.")
+    poll_seconds: float = Field(default=30, ge=1, le=86_400, description="The interval at which GitHub is polled.")
+    credential: str = Field(
+        default="GITHUB_TOKEN",
+        description="The server's environment variable that holds the token. List it in `definitions.passEnvironment`.",
+    )
+    review: str | None = Field(default=None, description="A workflow that must approve the commit before the merge.")
+    checkout: Clone | None = Field(
+        default=None,
+        description="The absolute path of a clone on the server. If set, repairs and reviews get a git worktree.",
+    )
 
 
 class PullRequestStatus(Occupied):
-    """The state of the pull request at the last pass."""
+    """The state of the pull request at the last reconcile."""
 
-    phase: Literal["observing", "waiting", "repairing", "reviewing", "merging", "merged", "blocked"] = "observing"
-    head_sha: str | None = None
-    merge_sha: str | None = None
-    checks: dict[str, int] = Field(default_factory=dict)
-    approvals: int = 0
-    repairs: int = 0
-    refusals: int = 0
-    """Merges that GitHub refused. Each pass after a refusal asks again, as a new effect."""
-    verdict: Verdict | None = None
+    phase: Literal["observing", "waiting", "repairing", "reviewing", "merging", "merged", "blocked"] = Field(
+        default="observing", description="The current step. The Ready condition has the details."
+    )
+    head_sha: str | None = Field(default=None, description="The head commit that GitHub last reported.")
+    merge_sha: str | None = Field(default=None, description="The commit that the merge created.")
+    checks: dict[str, int] = Field(
+        default_factory=dict, description="The number of required checks that are `passed`, `failed` and `pending`."
+    )
+    approvals: int = Field(default=0, description="The number of approvals of the expected commit.")
+    repairs: int = Field(default=0, description="The number of finished repairs of the head commit.")
+    refusals: int = Field(default=0, description="The number of merge attempts that GitHub refused.")
+    verdict: Verdict | None = Field(default=None, description="The result of the latest review.")
 
 
 PullRequest = Resource[PullRequestSpec, PullRequestStatus]
