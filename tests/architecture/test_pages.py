@@ -15,12 +15,6 @@ from ruamel.yaml import YAML
 
 from rmctl.cli.manifests.file_texts import insert_texts
 from rmctl.cli.server.settings import Cadence, Definitions, Placement, ServerSettings, Workflows
-from rmctl.resources.kinds.bundle import BundleSpec, ResiliencePolicy
-from rmctl.resources.kinds.job_entry import JobEntry, Probe, Requirements
-from rmctl.resources.kinds.node import NodeSpec
-from rmctl.resources.kinds.pool import PoolSpec, Tier
-from rmctl.resources.kinds.reservation import ReservationSpec
-from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
 from tests.architecture.tree import PACKAGES, ROOT, modules, shown
@@ -99,16 +93,6 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
 @pytest.mark.parametrize(
     ("page", "model"),
     [
-        ("bundles", BundleSpec),
-        ("bundles", ResiliencePolicy),
-        ("bundles", JobEntry),
-        ("bundles", Requirements),
-        ("bundles", Probe),
-        ("pools", PoolSpec),
-        ("pools", Tier),
-        ("pools", TemplateSpec),
-        ("nodes", NodeSpec),
-        ("reservations", ReservationSpec),
         ("settings", Cadence),
         ("settings", Placement),
         ("settings", Definitions),
@@ -117,10 +101,8 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
     ],
 )
 def test_every_field_is_told(page: str, model: type[BaseModel]) -> None:
-    """A template's fields are those of an entry, whose page it may lean on."""
+    """The fields of kinds are in the generated reference instead."""
     told = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
-    if model is TemplateSpec:
-        told += (ROOT / "docs" / "bundles.md").read_text(encoding="utf-8")
     words = set(re.findall(r"[A-Za-z]+", " ".join(re.findall(r"`([^`\n]+)`", told))))
     fields = {field.alias or name for name, field in model.model_fields.items()}
     assert fields - words == set()
