@@ -91,6 +91,8 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
         problems, warnings = _bundle(ref, spec, lookups)
     elif isinstance(spec, AlertSpec):
         problems, warnings = _alert(ref, spec, lookups)
+    elif isinstance(spec, PoolSpec):
+        problems, warnings = _pool_itself(ref, spec, lookups), _tiers_without_machine(spec)
     else:
         problems = rule(ref, spec, lookups) if rule else []
     if problems:
@@ -106,7 +108,7 @@ def expected(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expected, ..
 
 
 def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
-    problems = _pool("spec.pool", spec.pool, lookups) + _name_of_service(ref, lookups)
+    problems = _own_pool(spec, lookups) + _name_of_service(ref, lookups)
     if spec.resilience_policy is not None:
         problems += _pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
     try:
@@ -133,7 +135,7 @@ def _node_service(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
         return [FieldError("kind", NOT_ENABLED, ENABLE, code="experimentalNotEnabled")]
     twin = Ref("bundle", ref.name, PROJECT)
     pools = [spec.pool] if spec.pool is not None else sorted(lookups.pools())
-    problems = _pool("spec.pool", spec.pool, lookups) + _tiers(spec, pools, lookups)
+    problems = _own_pool(spec, lookups) + _tiers(spec, pools, lookups)
     if lookups.stored(twin) is not None:
         problems.append(FieldError("metadata.name", f"{twin} in project {PROJECT} has this name, and its jobs too"))
     template = lookups.template(PROJECT, template_name(ref.name, spec))
@@ -227,7 +229,7 @@ def _awaited_jobs(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[
 
 def _job_names(bundle: Document | None) -> set[str]:
     entries = () if bundle is None else bundle.get("jobs", ())
-    return {member_name(entry["jobName"], at) for entry in entries for at in range(1, entry.get("count", 1) + 1)}
+    return {member_name(entry["jobName"], at + 1) for entry in entries for at in range(int(entry.get("count", 1)))}
 
 
 def _missing_parameters(jobs: Iterable[Expected]) -> set[tuple[str, str, str]]:
@@ -301,9 +303,16 @@ def _limits(pool: str, lookups: Lookups) -> Disconnect:
     return Disconnect.model_validate((lookups.pool(pool) or {}).get("disconnect", {}))
 
 
-def _pool_itself(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
-    assert isinstance(spec, PoolSpec)
+def _pool_itself(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
     return _patience(ref, spec, lookups) + _criteria(spec, lookups.criteria())
+
+
+def _tiers_without_machine(spec: PoolSpec) -> list[str]:
+    return [
+        f'spec.tiers[{index}].machine: not set, so tier "{tier.name}" launches no instances; set machine.image'
+        for index, tier in enumerate(spec.tiers)
+        if tier.lacks_machine
+    ]
 
 
 def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
@@ -323,6 +332,17 @@ def _patience(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
         return []
     problem = f"must be at least {LEAST}: {held[0]} has onDisconnect `stop`, which needs {MARGIN} before a node is lost"
     return [FieldError("spec.disconnect.lostSeconds", problem, "")]
+
+
+def _own_pool(spec: BundleSpec | NodeServiceSpec, lookups: Lookups) -> list[FieldError]:
+    """A manifest that omits `pool` never mentions the missing pool, so the error says where its name comes from."""
+    problems = _pool("spec.pool", spec.pool, lookups)
+    if not problems or "pool" in spec.model_fields_set:
+        return problems
+    create = f"create the pool: rmctl init pool {spec.pool} | rmctl apply -f -"
+    pools = ", ".join(sorted(lookups.pools()))
+    hint = f"set spec.pool to one of {pools}, or {create}" if pools else create
+    return [FieldError("spec.pool", f'not set, and the default pool "{spec.pool}" does not exist', hint)]
 
 
 def _pool(path: str, name: str | None, lookups: Lookups) -> list[FieldError]:
@@ -451,7 +471,6 @@ CHECKS: Mapping[str, Callable[[Ref, Spec, Lookups], list[FieldError]]] = {
     "interruption": _named_like_node,
     "node": _node,
     "node-service": _node_service,
-    "pool": _pool_itself,
     "reservation": _reservation,
     "spare-pool": _spare_pool,
     "webhook": _webhook,

@@ -8,14 +8,23 @@ from typing import Annotated, Any, NamedTuple, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, JsonValue, PlainSerializer, Strict
 from pydantic.alias_generators import to_camel
 
+from rmctl.resources.field_docs import field_descriptions
 from rmctl.resources.instants import instant, rfc3339, timestamp
 
 MERGE_KEY = "x-kubernetes-patch-merge-key"
+MAX_EXACT_FLOAT = 2**53
+
+
+def _whole_number(value: object) -> object:
+    """JSON Schema counts 2.0 as an integer, and many encoders write every number that way."""
+    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_EXACT_FLOAT else value
+
+
 Text = Annotated[str, Strict()]
-Int = Annotated[int, Strict()]
+Int = Annotated[int, Strict(), BeforeValidator(_whole_number)]
 Bool = Annotated[bool, Strict()]
 Number = Annotated[float, Strict(), Field(allow_inf_nan=False)]
-Count = Annotated[int, Strict(), Field(ge=0)]
+Count = Annotated[Int, Field(ge=0)]
 Instant = Annotated[
     float,
     BeforeValidator(instant),
@@ -32,10 +41,37 @@ Timestamp = Annotated[
 """An instant in a manifest: written as text, never as a number."""
 
 
+BOUND_KEYWORDS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
+
+
+def _complete_schema(schema: dict[str, Any], model: type[BaseModel]) -> None:
+    """Add the descriptions of a model's fields to its JSON Schema."""
+    descriptions, properties = field_descriptions(model), schema.get("properties", {})
+    for name, field in model.model_fields.items():
+        described = properties.get(field.alias, properties.get(name))
+        if described is not None and name in descriptions:
+            described["description"] = descriptions[name]
+    _rename_bounds(list(properties.values()))
+
+
+def _rename_bounds(schema: object) -> None:
+    """pydantic writes a bound that follows a validator, as every bound of an `Int` does, under its own name."""
+    if isinstance(schema, list):
+        for inner in schema:
+            _rename_bounds(inner)
+    elif isinstance(schema, dict):
+        for name, keyword in BOUND_KEYWORDS.items():
+            if name in schema:
+                schema[keyword] = schema.pop(name)
+        _rename_bounds([schema.get(key) for key in ("items", "additionalProperties", "anyOf")])
+
+
 class Frozen(BaseModel):
     """A value. Change means a new value (`model_copy(update=…)`)."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True)
+    model_config = ConfigDict(
+        frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, json_schema_extra=_complete_schema
+    )
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """As pydantic's, in a fifth of the time for models that have neither private nor extra fields."""
