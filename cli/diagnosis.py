@@ -16,6 +16,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.output.durations import span
 from rmctl.cli.output.sizes import size_of
 from rmctl.cli.views.wire import moment
+from rmctl.resources.version import is_older
 
 MIB = 1024 * 1024
 LOW_BYTES = 256 * MIB
@@ -24,6 +25,7 @@ STALE_SECONDS = 26 * 3600
 LATE_SECONDS = 30.0
 SKEW_SECONDS = 2.0
 PINNED_FRAMES = 2000
+MAX_NAMED_AGENTS = 10
 OLDEST_PYTHON = (3, 11)
 
 
@@ -115,6 +117,24 @@ def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
     if missing:
         cure = "put the folder `secrets` back and restart the server, or use `rmctl secret set`"
         yield Finding("FAIL", "secrets", f"without a value: {', '.join(missing[:5])}; {cure}")
+
+
+def agents(facts: dict[str, Any]) -> Iterator[Finding]:
+    """Names the nodes whose agent is older than the server. Older servers do not report their agents."""
+    versions: dict[str, str] = facts.get("agents") or {}
+    if not versions:
+        return
+    server = str(facts["version"])
+    outdated = [f"{node} ({version or 'unknown'})" for node, version in versions.items() if is_older(version, server)]
+    if not outdated:
+        yield Finding("ok", "agents", f"{len(versions)} of {len(versions)} up to date")
+        return
+    unnamed = len(outdated) - MAX_NAMED_AGENTS
+    names = ", ".join(outdated[:MAX_NAMED_AGENTS]) + (f" and {unnamed} more" if unnamed > 0 else "")
+    advice = "upgrade and restart them; `rmctl get nodes -o wide` lists all versions"
+    yield Finding(
+        "warn", "agents", f"{len(outdated)} of {len(versions)} older than the server ({server}): {names}; {advice}"
+    )
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:

@@ -13,7 +13,7 @@ from sqlalchemy import func, select
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.store import pauses, queue
+from rmctl.store import nodes, pauses, queue
 from rmctl.store.auth import secrets
 from rmctl.store.db.engine import DATABASE, WAL_LIMIT, file_system, library_warning, network_file_system
 from rmctl.store.db.lock import lock_folder
@@ -45,6 +45,7 @@ def content(tx: Tx) -> Document:
         "held": None if hold is None else {"reason": hold.reason, "by": hold.by, "since": rfc3339(hold.since)},
         "lastBackup": None if backup is None else {**backup, "at": rfc3339(float(backup["at"]))},
         "secrets": [list(secret[:3]) for secret in secrets.list_all(tx)],
+        "agents": {facts.node: facts.inventory.agent_version for facts in nodes.all_facts(tx)},
         "now": rfc3339(tx.now),
     }
 

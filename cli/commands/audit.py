@@ -9,7 +9,7 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.diagnosis import Finding, database, machine, server_clock, stopped_server
+from rmctl.cli.diagnosis import Finding, agents, database, machine, server_clock, stopped_server
 from rmctl.cli.errors import ENVIRONMENT, FAILED, Unreachable, UsageProblem
 from rmctl.cli.output.formats import emit, emit_json
 from rmctl.cli.output.tables import lines
@@ -77,7 +77,7 @@ def doctor(
     if facts is None:
         stored = stopped_server(session, data, unreachable)
     else:
-        stored = [*database(facts), server_clock(facts, session.now())]
+        stored = [*database(facts), *agents(facts), server_clock(facts, session.now())]
     sections: dict[str, list[Finding]] = {"database": stored, "machine": machine(session, facts, data)}
     if bundle is not None:
         from rmctl.cli.debug_bundle import write

@@ -63,15 +63,20 @@ def first_line(summary: Summary) -> str:
 
 
 class Layout(NamedTuple):
-    """The columns of a list. Those of `wide` need whole documents; `projects` adds a first one."""
+    """The columns of a list. Those of `wide` need whole documents; `projects` adds a first one.
+
+    `agents` adds the agent's version to the wide columns, for a list of nodes.
+    """
 
     wide: bool = False
     projects: bool = False
     headers: bool = True
+    agents: bool = False
 
     @property
     def header(self) -> tuple[str, ...]:
-        columns = (*HEADER[:-1], *WIDE, HEADER[-1]) if self.wide else HEADER
+        agent = ("AGENT",) if self.agents else ()
+        columns = (*HEADER[:-1], *WIDE, *agent, HEADER[-1]) if self.wide else HEADER
         return (PROJECT, *columns) if self.projects else columns
 
     @property
@@ -84,7 +89,10 @@ class Layout(NamedTuple):
         age = format_age(now - instant(created)) if created else "-"
         project = (namespace(summary.document) or "-",) if self.projects else ()
         left = (*project, title(summary.document), summary.ready, summary.reason, age, summary.where)
-        return (*left, *(_wide_cells(summary.document) if self.wide else ()), summary.detail)
+        if not self.wide:
+            return (*left, summary.detail)
+        agent = (str(status(summary.document).get("agentVersion") or "-"),) if self.agents else ()
+        return (*left, *_wide_cells(summary.document), *agent, summary.detail)
 
 
 def _wide_cells(document: Document) -> tuple[str, ...]:

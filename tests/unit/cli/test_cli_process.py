@@ -22,6 +22,7 @@ from rmctl.cli.command_table import VERBS, overview
 from rmctl.cli.flags import split
 from rmctl.cli.main import main
 from rmctl.resources.names import LABEL_RULE
+from rmctl.resources.version import VERSION
 from tests.support.cli_objects import a_running_job, the_demo
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, Request, status
@@ -120,7 +121,7 @@ def test_the_version_loads_nothing_at_all(tmp_path: Path) -> None:
     code = "import sys; from rmctl.cli.main import main; main(['--version']); print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     first, modules = ran.stdout.splitlines()
-    assert (first, "typer" in modules.split()) == ("rmctl 0.1.0", False)
+    assert (first, "typer" in modules.split()) == (f"rmctl {VERSION}", False)
 
 
 @pytest.mark.parametrize("name", sorted(VERBS))
@@ -373,7 +374,7 @@ def test_tls_to_a_plain_port_is_4(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_server_of_a_version_too_far_apart_is_4_with_both(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET pools", Answer({"items": []}, headers={"Rmctl-Version": "3.1.4"}))
     assert rmctl("get", "pools") == Ran(
-        4, "", f"rmctl: error: the server at {api.address} has version 3.1.4, which rmctl 0.1.0 does not support\n"
+        4, "", f"rmctl: error: the server at {api.address} has version 3.1.4, which rmctl {VERSION} does not support\n"
     )
 
 

@@ -16,8 +16,10 @@ from typing import Any
 
 import pytest
 
+from rmctl.cli.commit import find_commit
 from rmctl.cli.main import main
 from rmctl.resources.names import LABEL_RULE
+from rmctl.resources.version import VERSION
 from tests.support.cli_objects import NO_FIT, a_condition, a_job, a_node, a_running_job, an_object
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, Request, serving, status
@@ -775,8 +777,11 @@ def test_a_stopped_server_is_waited_for_until_it_has_left_its_folder(
 
 def test_both_versions_are_told(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("GET /version", Answer({"gitVersion": "v0.1.0"}))
-    assert rmctl("version").out == f"rmctl   0.1.0\nserver  0.1.0  {api.address}\n"
-    assert json.loads(rmctl("version", "-o", "json").out) == {"client": "0.1.0", "server": "0.1.0"}
+    commit = find_commit()
+    client = f"rmctl   {VERSION}  commit {commit}" if commit else f"rmctl   {VERSION}"
+    assert rmctl("version").out == f"{client}\nserver  0.1.0  {api.address}\n"
+    versions = {"client": VERSION, **({"clientCommit": commit} if commit else {}), "server": "0.1.0"}
+    assert json.loads(rmctl("version", "-o", "json").out) == versions
 
 
 # logs

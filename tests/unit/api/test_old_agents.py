@@ -1,0 +1,71 @@
+"""Older agents: the variables that a shell sets for them, and their refusals after an upgrade."""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from rmctl.api.agents.hello import Welcomed, accept_hello
+from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.old_agents import translator_for
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.kinds.job import JobSpec, JobStatus, Refusal
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Inventory
+from rmctl.resources.records.effect import NO_PROGRAM, Effect, Rejected
+from rmctl.store import effects, queue, resources
+from rmctl.store.auth import node_credentials
+from rmctl.store.db import tables
+from rmctl.store.store import Store
+from tests.support.builders import POOL, a_job_spec, a_pool
+from tests.support.fake_environment import Clocked
+
+FIRST = Hello("old", "boot", Inventory(4000, 4, agent_version="0.1.0"), credential="c" * 43, join_token="t" * 43)
+SECOND = replace(FIRST, uptime=5.0)
+UPGRADED = replace(SECOND, inventory=replace(FIRST.inventory, agent_version="0.2.0"))
+JOB = Ref("job", "b.primary.web", "default")
+
+
+def command_for(hello: Hello, run_time: str = "", **fields: object) -> list[str]:
+    spec = JobSpec.model_validate(a_job_spec(**{"command": ["env"], **fields}))
+    start = StartJob("e", "f", "default", JOB.name, "u", "i", "k", 1, spec, run_time=run_time)
+    return list(translator_for(hello)(start).start.command)
+
+
+def variables(command: list[str]) -> set[str]:
+    lines = subprocess.run(command, env={"PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=True).stdout
+    return {line for line in lines.splitlines() if line.startswith("RM_")}
+
+
+def test_replicas_and_cron_runs_get_their_variables_from_the_first_agents() -> None:
+    needs = {"requiredCapacity": 1, "onRuntimeFailure": "drop", "essential": False, "requiredHostPorts": ["81/tcp"]}
+    assert variables(command_for(FIRST, member=2)) == {"RM_MEMBER=2"}
+    assert variables(command_for(FIRST, requirements=needs)) == {"RM_MEMBER=1", "RM_PORT=81"}
+    assert "RM_RUN_TIME=2026-01-31T10:00:00Z" in variables(command_for(FIRST, "2026-01-31T10:00:00Z"))
+
+
+def test_other_jobs_and_newer_agents_get_the_plain_command() -> None:
+    assert [command_for(FIRST), command_for(SECOND, member=2), command_for(UPGRADED, member=2)] == [["env"]] * 3
+
+
+@pytest.mark.parametrize(("again", "avoided", "due"), [(UPGRADED, ["other"], True), (FIRST, ["old", "other"], False)])
+def test_an_upgraded_agent_is_asked_again_immediately(again: Hello, avoided: list[str], due: bool) -> None:
+    clock = Clocked()
+    with closing(Store.in_memory(clock)) as store, store.transaction() as tx:
+        resources.create(tx, POOL, a_pool())
+        node_credentials.issue_join(tx, FIRST.join_token, "old", pool="local", labels={})
+        assert isinstance(accept_hello(tx, FIRST, ""), Welcomed)
+        refusals = tuple(Refusal(node=node, reason="too old", at=tx.now) for node in ("old", "other"))
+        job = resources.replace_status(tx, resources.create(tx, JOB, a_job_spec()), JobStatus(refusals=refusals))
+        start = effects.record(
+            tx, job, Effect(key="start/1/1", kind="StartJob", provider="agents", target="old", request={})
+        )
+        effects.answer(tx, effects.claim_one(tx, start, token=clock.token, lease=5), Rejected("too old", NO_PROGRAM))
+        tx.write(tables.queue.delete())
+
+        assert isinstance(accept_hello(tx, again, ""), Welcomed)
+        assert [refusal.node for refusal in resources.get(tx, JOB).status.refusals] == avoided
+        assert ("job" in {row.kind for row in queue.list_all(tx)}) is due

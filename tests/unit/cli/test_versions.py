@@ -1,0 +1,74 @@
+"""Versions and commits in `version`, `get nodes -o wide` and `doctor`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from rmctl.cli.commit import find_commit
+from rmctl.cli.diagnosis import Finding, agents
+from rmctl.resources.version import VERSION
+from tests.support.cli_objects import a_node, a_pool
+from tests.support.cli_runs import Rmctl
+from tests.support.fake_api import Answer, FakeApi
+
+
+def git(directory: Path, *words: str) -> str:
+    line = ["git", "-C", str(directory), "-c", "user.name=test", "-c", "user.email=test@example.org", *words]
+    return subprocess.run(line, check=True, capture_output=True, text=True).stdout.strip()
+
+
+def test_the_commit_is_that_of_the_checkout_or_of_the_build(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("one")
+    for words in (["init"], ["add", "file"], ["commit", "-m", "One"], ["tag", "-a", "v1", "-m", "v1"]):
+        git(tmp_path, *words)
+    commit = git(tmp_path, "rev-parse", "HEAD")[:12]
+    assert find_commit(tmp_path) == commit
+    (tmp_path / "file").write_text("two")
+    assert find_commit(tmp_path) == f"{commit}-dirty"
+
+    installed = tmp_path / ".venv" / "rmctl"
+    (installed / "cli").mkdir(parents=True)
+    assert find_commit(installed) == ""
+    (installed / "cli" / "COMMIT").write_text("0123456789ab\n")
+    assert find_commit(installed) == "0123456789ab"
+
+
+def test_commits_follow_the_columns_and_fields_that_scripts_read(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on("GET /version", Answer({"gitVersion": "v1.32.0+rmctl.0.3.0", "gitCommit": "abc", "gitTreeState": "dirty"}))
+    client, server = map(str.split, rmctl("version").out.splitlines())
+    assert client == ["rmctl", VERSION, *(["commit", find_commit()] if find_commit() else [])]
+    assert server == ["server", "0.3.0", api.address, "commit", "abc-dirty"]
+    found = json.loads(rmctl("version", "-o", "json").out)
+    assert found.pop("clientCommit", "") == find_commit()
+    assert found == {"client": VERSION, "server": "0.3.0", "serverCommit": "abc-dirty"}
+
+
+@pytest.mark.parametrize("server", ["0.1.0", "0.99.0"])
+def test_a_server_of_another_minor_version_is_accepted(api: FakeApi, rmctl: Rmctl, server: str) -> None:
+    api.on("GET pools", Answer({"items": []}, headers={"Rmctl-Version": server}))
+    assert rmctl("get", "pools").code == 0
+
+
+def test_only_a_wide_list_of_nodes_has_a_column_for_the_agent(api: FakeApi, rmctl: Rmctl) -> None:
+    api.lists("nodes", a_node("old", 1, 1, agentVersion="0.1.0"))
+    api.lists("pools", a_pool())
+    header, row = rmctl("get", "nodes", "-o", "wide").out.splitlines()
+    assert row[header.index("AGENT") :].split()[0] == "0.1.0"
+    assert "AGENT" not in rmctl("get", "nodes").out + rmctl("get", "pools", "-o", "wide").out
+
+
+def test_doctor_names_the_outdated_agents() -> None:
+    versions = {"a": "0.9.0", "b": "0.10.0", "c": "0.11.0", "d": ""}
+    (finding,) = agents({"version": "0.10.0", "agents": versions})
+    assert (finding.state, finding.told.partition(";")[0]) == (
+        "warn",
+        "2 of 4 older than the server (0.10.0): a (0.9.0), d (unknown)",
+    )
+    assert list(agents({"version": "0.2.0", "agents": {"a": "0.2.0"}})) == [
+        Finding("ok", "agents", "1 of 1 up to date")
+    ]
+    assert list(agents({"version": "0.1.0"})) == []
