@@ -9,6 +9,13 @@ from typing import NamedTuple
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?", re.ASCII)
 KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
 KIND_RULE = "expected lower-case letters, digits and hyphens, starting with a letter, at most 63"
+CUSTOM_PREFIX = "custom-"
+BUILT_IN_PREFIX = "builtin-"
+"""These tell a custom kind from a built-in kind of the same name."""
+RESERVED_KINDS = frozenset({"pool", "node", "bundle", "job", "reservation", "template", "schedule", "webhook"})
+"""The kinds of the first release. Never add one: users may have defined any other name."""
+STORED_NAMES_HEADER = "Rmctl-Stored-Kinds"
+"""Sent by a client that has resolved the names of kinds itself, so that its paths mean what they say."""
 TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.\-/]{0,126}", re.ASCII)
 """Of events, conditions and effects; finalizers too."""
 MAX_LABEL = 63

@@ -1,4 +1,8 @@
-"""All kinds of resources, built in and defined by files."""
+"""All kinds of resources, built in and defined by files.
+
+A release may add a built-in kind whose name a definition file already uses. That custom kind is then stored as
+`custom-NAME`, and shadows the built-in one: see `resolve`.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ from rmctl.resources.kinds.schedule import Schedule, ScheduleSpec, ScheduleStatu
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.kinds.template import Template, TemplateSpec, TemplateStatus
 from rmctl.resources.kinds.webhook import Webhook, WebhookSpec, WebhookStatus
+from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX
 
 KINDS: tuple[Kind, ...] = (
     Kind("pool", "pools", Pool, PoolSpec, PoolStatus, ("po",), namespaced=False, order=10),
@@ -66,6 +71,8 @@ SEEKERS: list[Callable[[], None]] = []
 """Functions that search for new definition files, in a server."""
 PLACES: list[Callable[[], Iterable[Path]]] = []
 """Functions that list the folders with definition files."""
+SHADOWED: set[str] = set()
+"""The built-in kinds whose name a definition file uses, in a server."""
 
 
 def kind_named(word: str) -> Kind | None:
@@ -80,7 +87,33 @@ def kind_named(word: str) -> Kind | None:
 def find_kind(word: str) -> Kind | None:
     """The kind with this singular, plural or short name, in any case. Does not search for definitions."""
     lower = word.lower()
-    return next((kind for kind in all_kinds() if lower in (kind.name, kind.plural, *kind.short)), None)
+    return BY_NAME.get(lower) or next((kind for kind in all_kinds() if lower in (kind.plural, *kind.short)), None)
+
+
+def stored_name(name: str) -> str:
+    """The name under which the kind of a definition file is stored."""
+    return CUSTOM_PREFIX + name if name in BUILT_IN else name
+
+
+def resolve(word: str) -> str:
+    """The stored form of a kind's name or plural, as a manifest, a URL or a trigger gives it.
+
+    A shadowed kind's word means the custom kind, as it did before the upgrade. `builtin-WORD` means the built-in kind.
+    """
+    plain = word.lower().removeprefix(BUILT_IN_PREFIX)
+    kind = BY_NAME.get(plain) or BY_PLURAL.get(plain)
+    if kind is None or kind.name not in BUILT_IN:
+        return word
+    if plain != word.lower():
+        return word if find_kind(word) else plain
+    return CUSTOM_PREFIX + plain if kind.name in SHADOWED else word
+
+
+def kind_of_document(word: str, expected: Kind | None) -> Kind | None:
+    """The kind that a manifest names. If the URL has chosen between two kinds of one name, `expected` is its choice."""
+    if expected is not None and expected.name in (word, stored_name(word)):
+        return expected
+    return kind_named(resolve(word))
 
 
 def kind_of_plural(plural: str) -> Kind | None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from rmctl.cli.errors import UnknownKind
+from rmctl.cli.errors import ServerRefused, UnknownKind
+from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS
 
 if TYPE_CHECKING:
     from rmctl.cli.client.http import Client
@@ -51,12 +52,18 @@ def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:
 
 
 def kind_named(word: str, client: Client) -> KindName:
-    """Like `known`, but also finds the custom kinds of the server. Raises UnknownKind."""
-    found = find_kind(word)
-    if found is not None:
-        return found
-    served = discovered(client)
-    found = find_kind(word, served)
+    """Like `find_kind`, but the server's custom kinds count too, and shadow newer built-in ones. Raises UnknownKind."""
+    built_in = find_kind(word)
+    if built_in is not None and built_in.name in RESERVED_KINDS:
+        return built_in
+    try:
+        served = discovered(client)
+    except ServerRefused:
+        if built_in is None:
+            raise
+        return built_in
+    custom = find_kind(word, (kind for kind in served if kind not in KINDS))
+    found = custom or built_in or find_kind(word.lower().removeprefix(BUILT_IN_PREFIX))
     if found is not None:
         return found
     from difflib import get_close_matches
@@ -71,7 +78,20 @@ def kind_named(word: str, client: Client) -> KindName:
 
 
 def discovered(client: Client) -> list[KindName]:
-    """All kinds of the server."""
+    """All kinds of the server by their stored names. A kind that shadows another has its names as short names."""
+    served = {kind.name: kind for kind in _listed(client)}
+    for kind in KINDS:
+        custom = served.get(CUSTOM_PREFIX + kind.name)
+        prefixed = BUILT_IN_PREFIX + kind.name
+        if custom is not None and prefixed in served:
+            del served[prefixed]
+            served |= {kind.name: kind, custom.name: custom._replace(short=(kind.name, kind.plural))}
+        elif kind.name in served:
+            served[kind.name] = kind
+    return list(served.values())
+
+
+def _listed(client: Client) -> list[KindName]:
     listed = client.get("/apis/rmctl/v1").get("resources", [])
     return [
         KindName(

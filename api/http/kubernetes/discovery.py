@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kind import Kind
+from rmctl.resources.names import BUILT_IN_PREFIX
 
 VERBS = ["create", "delete", "get", "list", "patch", "update", "watch"]
 JOB_VERBS = ["get", "list", "patch", "update", "watch"]
@@ -37,18 +41,27 @@ def kinds() -> Document:
         "kind": "APIResourceList",
         "apiVersion": "v1",
         "groupVersion": "rmctl/v1",
-        "resources": [
-            {
-                "name": kind.plural,
-                "singularName": kind.name,
-                "namespaced": kind.namespaced,
-                "kind": kind.name,
-                "verbs": VERBS if kind.applied else JOB_VERBS,
-                "shortNames": list(kind.short),
-                "categories": ["all", "rmctl"],
-            }
-            for kind in registry.all_kinds()
-        ],
+        "resources": [entry for kind in registry.all_kinds() for entry in _entries(kind)],
+    }
+
+
+def _entries(kind: Kind) -> list[Document]:
+    """A shadowed kind is listed with a prefix, and its plain name as an alias of the custom kind."""
+    if kind.name not in registry.SHADOWED:
+        return [_entry(kind)]
+    alias = _entry(replace(kind, namespaced=True, short=(), applied=True)) | {"categories": []}
+    return [alias, _entry(replace(kind, name=BUILT_IN_PREFIX + kind.name, plural=BUILT_IN_PREFIX + kind.plural))]
+
+
+def _entry(kind: Kind) -> Document:
+    return {
+        "name": kind.plural,
+        "singularName": kind.name,
+        "namespaced": kind.namespaced,
+        "kind": kind.name,
+        "verbs": VERBS if kind.applied else JOB_VERBS,
+        "shortNames": list(kind.short),
+        "categories": ["all", "rmctl"],
     }
 
 
@@ -76,14 +89,14 @@ def core_kinds() -> Document:
     }
 
 
-def version(rmctl: str) -> Document:
+def version(rmctl: str, commit: str = "") -> Document:
     """`/version`: the version of Kubernetes whose API this is, which clients compare, and the version of rmctl."""
     return {
         "major": "1",
         "minor": "32",
         "gitVersion": f"v1.32.0+rmctl.{rmctl}",
-        "gitCommit": "",
-        "gitTreeState": "clean",
+        "gitCommit": commit.removesuffix("-dirty"),
+        "gitTreeState": "dirty" if commit.endswith("-dirty") else "clean",
         "buildDate": "",
         "goVersion": "",
         "compiler": "",

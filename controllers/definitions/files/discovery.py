@@ -8,6 +8,7 @@ from pathlib import Path
 
 from rmctl.controllers.definitions.files.loading import SUFFIX, WORKFLOW_SUFFIX, Unusable, kind_of
 from rmctl.resources import registry
+from rmctl.resources.names import RESERVED_KINDS
 
 FOLDER = "resource-managers"
 WORKFLOWS = "workflows"
@@ -66,6 +67,10 @@ class Folders:
         """The kinds that at least one project can use."""
         return frozenset(kind for project in ("", *self.projects) for kind in self.find_files(project).files)
 
+    def shadowed_kinds(self) -> frozenset[str]:
+        """The built-in kinds whose name a file of at least one project has."""
+        return registry.BUILT_IN.intersection(map(kind_of, self.paths()))
+
     def paths(self) -> frozenset[Path]:
         """The definition files of all projects."""
         return frozenset(path for project in ("", *self.projects) for path in self.find_files(project).files.values())
@@ -86,9 +91,15 @@ def _listed(place: Path, suffix: str) -> list[Path]:
 
 
 def _kind(path: Path) -> str:
-    """Raises Unusable for a name that is not valid, or taken by a built-in kind."""
+    """The name under which the file's kind is stored. Raises Unusable for a name that is invalid or reserved."""
     kind = kind_of(path)
     other = registry.find_kind(kind)
-    if kind in TAKEN or (other is not None and (other.name in registry.BUILT_IN or other.name != kind)):
+    newer_built_in = other is not None and other.name in registry.BUILT_IN - RESERVED_KINDS
+    if kind in TAKEN or (
+        other is not None and not newer_built_in and (other.name in RESERVED_KINDS or other.name != kind)
+    ):
         raise Unusable(f"{path}: the name {kind} is reserved by rmctl: choose another one")
-    return kind
+    stored = registry.stored_name(kind)
+    if stored != kind and path.with_name(stored + SUFFIX).exists():
+        raise Unusable(f"{path}: {stored}{SUFFIX} defines the same kind: remove one of them")
+    return stored

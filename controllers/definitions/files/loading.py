@@ -21,6 +21,8 @@ from rmctl.resources.names import KIND
 SUFFIX = ".resource_manager.py"
 WORKFLOW_SUFFIX = ".workflow.py"
 Named = TypeVar("Named", Definition, Workflow)
+EXTRAS = {"gidgethub": "github", "httpx": "github"}
+"""The optional modules that the SDK imports, and the extra that installs each."""
 MAX_SOURCE = 1024 * 1024
 
 
@@ -111,6 +113,11 @@ def _describe(error: Exception, path: Path) -> str:
     if isinstance(error, SyntaxError):
         file = "" if error.filename in (None, str(path)) else f"{Path(error.filename).name}, "
         return f"{file}line {error.lineno}: {error.msg}" if error.lineno else error.msg
+    if isinstance(error, ModuleNotFoundError) and (extra := EXTRAS.get((error.name or "").partition(".")[0])):
+        return (
+            f'needs the module {error.name}, from the extra "{extra}" of rmctl. Install it on the server: '
+            f"`pipx install --force '.[{extra}]'` in a checkout, or the same with uv tool or pip"
+        )
     frames = [one for one in traceback.extract_tb(error.__traceback__) if one.filename == str(path)]
     where = f"line {frames[-1].lineno}: " if frames else ""
     return f"{where}{describe(error)}"

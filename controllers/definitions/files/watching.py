@@ -12,6 +12,7 @@ import structlog
 from rmctl.controllers.definitions.files.discovery import Folders
 from rmctl.controllers.definitions.files.shared_modules import find_modules
 from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.resources import registry
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
@@ -54,11 +55,12 @@ class FileWatch:
         now = _definition_stamps(self._folders.paths())
         moved = {path for path in {*now, *self._seen} if now.get(path) != self._seen.get(path)}
         self._seen = now
-        changed = frozenset(path.name.partition(".")[0] for path in moved)
+        changed = frozenset(registry.stored_name(path.name.partition(".")[0]) for path in moved)
         users = [ref for ref, files in tuple(self._watched.items()) if _stamps(files) != files]
         for ref in users:
             self._watched[ref] = _stamps(self._watched[ref])
         if changed:
+            registry.search_definitions()
             log.info("definitions changed", kinds=sorted(changed))
         if changed or users:
             self._patience.write(partial(_wake, kinds=changed, users=users))

@@ -128,7 +128,7 @@ def stamp(path: Path) -> list[int] | None:
 
 
 def _resource(definition: Definition, document: Document) -> Resource[Any, Any]:
-    metadata = dict(document["metadata"])
+    metadata = {**document["metadata"], "kind": definition.name}  # the stored name may have a prefix
     metadata["finalizers"] = tuple(metadata.get("finalizers", ()))
     deleting = metadata["deletion_timestamp"] is not None
     spec = stored.spec_of(definition, document["spec"], deleting=deleting)

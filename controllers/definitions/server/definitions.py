@@ -45,9 +45,12 @@ class Definitions:
         self._known: OrderedDict[Key, Document] = OrderedDict()
 
     def refresh(self) -> None:
-        """Register the kinds of files that have appeared."""
+        """Register the kinds of files that have appeared, and the built-in kinds that files shadow."""
         for kind in self._folders.kinds():
             registry.define(kind, self.propose)
+        shadowed = self._folders.shadowed_kinds()
+        registry.SHADOWED.update(shadowed)
+        registry.SHADOWED.intersection_update(shadowed)
 
     def find(self, ref: Ref) -> Source:
         """The file behind a resource's kind in its project. Raises Undefined."""

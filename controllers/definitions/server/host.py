@@ -99,6 +99,7 @@ class DefinitionHost:
         self._running = False
         registry.SEEKERS.remove(self.definitions.refresh)
         registry.PLACES.remove(self._folders.places)
+        registry.SHADOWED.clear()
         self._watch.stop()
         for one in self.engines.values():
             one.stop()

@@ -242,3 +242,21 @@ def test_the_kind_that_comes_with_rmctl_has_a_short_name() -> None:
     made = registry.define("pull-request")
     assert registry.kind_named("pr") is made
     assert made.short == ("pr",)
+
+
+def test_a_missing_extra_is_named_with_the_command_that_installs_it(tmp_path: Path) -> None:
+    path = tmp_path / "review.resource_manager.py"
+    path.write_text("import gidgethub.not_installed\n")
+    with pytest.raises(Unusable, match=r"""from the extra "github" of rmctl.*pipx install --force '\.\[github\]'"""):
+        load(path)
+
+
+def test_only_the_names_of_the_first_kinds_are_reserved(tmp_path: Path) -> None:
+    for name in ("pool", "jobs", "bd", "alert", "drain", "custom-drain"):
+        put(tmp_path / "resource-managers", name)
+    found = Folders(tmp_path).find_files("default")
+    assert {kind: path.name.partition(".")[0] for kind, path in found.files.items()} == {
+        "custom-alert": "alert",
+        "custom-drain": "custom-drain",
+    }
+    assert sorted(path.name.partition(".")[0] for path in found.refused) == ["bd", "drain", "jobs", "pool"]

@@ -1,0 +1,58 @@
+"""Exports a data directory as text, without secrets and without anything that identifies this machine.
+
+    python tests/data/export_store.py DATA_DIRECTORY TARGET_DIRECTORY
+
+The token of each user becomes `token of NAME`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sqlite3
+import sys
+from contextlib import closing
+from pathlib import Path
+
+from rmctl.store.queue import hashed
+from rmctl.store.resource_rows import checksum
+
+MACHINE = (
+    (re.compile(r'"nics":\[(?:\{[^{}]*\},?)*\]'), '"nics":[]'),
+    (re.compile(r'"(machine_id|machineId)":"[^"]*"'), r'"\1":"machine"'),
+    (re.compile(r'"bootId":"[^"]*"'), '"bootId":"boot"'),
+)
+
+
+def main(data: Path, target: Path) -> None:
+    target.mkdir(exist_ok=True)
+    with closing(sqlite3.connect(data / "state.db")) as store:
+        store.row_factory = sqlite3.Row
+        store.create_function("anonymous", 1, anonymous)
+        store.create_function("hashed", 1, hashed)
+        store.executescript("""
+            UPDATE node_facts SET boot_id = 'boot', inventory = anonymous(inventory);
+            UPDATE resources SET status = anonymous(status);
+            UPDATE changes SET document = anonymous(document);
+            UPDATE credentials SET hash = hashed('token of ' || node) WHERE purpose = 'user';
+        """)
+        for row in store.execute("SELECT * FROM resources").fetchall():
+            store.execute("UPDATE resources SET checksum = ? WHERE uid = ?", (checksum(row), row["uid"]))
+        store.row_factory = None
+        (target / "state.sql").write_text("".join(f"{line}\n" for line in store.iterdump()))
+    for secret in data.glob("secrets/*/*.json"):
+        assert all(value.startswith("not a real") for value in json.loads(secret.read_text()).values())
+        copy = target / secret.relative_to(data)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(secret, copy)
+
+
+def anonymous(text: str) -> str:
+    for pattern, replacement in MACHINE:
+        text = pattern.sub(replacement, text)
+    return text
+
+
+if __name__ == "__main__":
+    main(*map(Path, sys.argv[1:]))

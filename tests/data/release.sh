@@ -1,0 +1,55 @@
+# Sourced by the scripts that write a data directory with a released version, whose commit is in $release.
+#
+# The release is unpacked from git and runs on the Python of this checkout, in a temporary directory.
+set -eu
+
+data=$(cd "$(dirname "$0")" && pwd -P)
+python=$data/../../.venv/bin/python
+work=$(mktemp -d)
+server='' agents=''
+trap clean_up EXIT
+mkdir "$work/release" "$work/project"
+git -C "$data/../.." archive "$release" | tar -x -C "$work/release"
+cd "$work/project"
+
+launch() {
+    exec env -i PATH=/usr/bin:/bin HOME="$work" RM_DATA="$work/data" PYTHONPATH="$work/release" \
+        RM_JOIN_TOKEN="${token:-}" "$python" -m rmctl "$@"
+}
+
+rmctl() {
+    (launch "$@")
+}
+
+start_server() {
+    launch server "$@" &
+    server=$!
+    until rmctl server status; do sleep 0.5; done
+}
+
+start_agent() {
+    token=$(rmctl node token "$1")
+    launch agent --node "$1" --capacity 4 --no-gpus --address "$2" &
+    agents="$agents $!"
+    until rmctl get "node/$1" -o name; do sleep 0.5; done
+}
+
+# Stops the server, and writes its data to tests/data/$1.
+export_data() {
+    jobs=$(running_jobs)
+    rmctl server stop
+    wait "$server"
+    server=''
+    "$python" "$data/export_store.py" "$work/data" "$data/$1"
+}
+
+running_jobs() {
+    [ -z "$agents" ] || rmctl get jobs -A -o 'jsonpath={.items[*].status.pid}'
+}
+
+clean_up() {
+    [ -z "$server" ] || jobs=$(running_jobs) || :
+    # shellcheck disable=SC2086
+    kill -9 $server $agents ${jobs:-} 2>/dev/null || :
+    until rm -rf "$work"; do sleep 0.2; done
+}
