@@ -23,8 +23,8 @@ VERBS: dict[str, str] = {
     "rollout": "`rmctl restart bundle/NAME` starts a roll-out, `rmctl wait bundle/NAME` waits for it, `rmctl undo"
     " bundle/NAME` goes back",
     **dict.fromkeys(("rollback", "revert"), "`rmctl undo KIND/NAME` goes back to an earlier spec"),
-    "scale": "a bundle has one copy, or two with `resiliencePolicy`; more copies need more bundles",
-    "autoscale": "a bundle has one copy, or two with `resiliencePolicy`",
+    "scale": "`count` in a job of a bundle sets its number of replicas: `rmctl edit bundle/NAME`",
+    "autoscale": "jobs have a fixed number of replicas, their `count`; the elastic tiers of a pool scale its nodes",
     "taint": "`rmctl edit node/NAME` sets `taints`",
     **dict.fromkeys(("move", "relocate", "reschedule", "transfer", "live-migrate"), MIGRATE),
     "reload": "`rmctl restart JOB` restarts a job",

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.http import Client
-from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, RESERVATION, KindName, discovered, find_kind
+from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discovered, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_named, jobs
 from rmctl.cli.errors import UsageProblem
+from rmctl.cli.output.terminal import say
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, name, project_and_name, spec, status
 
@@ -52,6 +53,19 @@ def fetch_all(session: Session, kind: KindName, query: Mapping[str, str] | None 
     answer = session.client.get(paths.collection(kind, project or session.project), query)
     items = [{"apiVersion": "rmctl/v1", "kind": kind.name, **item} for item in answer.get("items", ())]
     return Listed(items, str((answer.get("metadata") or {}).get("resourceVersion", "")))
+
+
+def select_targets(session: Session, kind: KindName, selector: str) -> list[Target]:
+    """The resources in the project that match a label selector, by name. Says so if there are none.
+
+    Raises UsageProblem for an empty selector, which would match everything.
+    """
+    if not selector.strip():
+        raise UsageProblem("-l: the selector is empty; write one such as team=web")
+    items = sorted(fetch_all(session, kind, {"labelSelector": selector}).items, key=project_and_name)
+    if not items:
+        say(f"no {kind.plural} match {selector}" + (f" in project {session.project}" if kind.namespaced else ""))
+    return [Target(kind, item["metadata"]["name"], key=item["metadata"].get("key", "")) for item in items]
 
 
 def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[Target]:
@@ -106,8 +120,7 @@ def fetch_summaries(
 
 def served_kinds(session: Session) -> list[KindName]:
     """The kinds of this server in the order of `get resources`; an older server has fewer than this client knows."""
-    built_in = {kind.name: kind for kind in KINDS}
-    return sorted((built_in.get(kind.name, kind) for kind in discovered(session.client)), key=_place)
+    return sorted(discovered(session.client), key=_place)
 
 
 def _place(kind: KindName) -> tuple[int, str]:

@@ -14,6 +14,7 @@ from rmctl.cli.client.contexts import ENVIRONMENT, Context, find_context
 from rmctl.cli.client.kinds import KindName, kind_named
 from rmctl.cli.errors import UsageProblem
 from rmctl.cli.flags import Flags
+from rmctl.cli.output.terminal import use_utf8
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
@@ -94,4 +95,6 @@ class Session:
             raise UsageProblem(messages.OUTPUT.format(text=text, allowed=", ".join(allowed)))
         if text == "jsonpath":
             raise UsageProblem("-o jsonpath: an expression is required, such as -o jsonpath={.status.pid}")
+        if text not in ("", "wide"):
+            use_utf8()
         return text

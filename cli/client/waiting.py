@@ -99,7 +99,7 @@ class Wait:
     def take(self, change: Change) -> None:
         """Raises NotWell for a stalled target and ServerRefused for a missing one."""
         if change.type == "SYNCED":
-            self._synced(change.kind)
+            self._synced(change.kind, change.project or self.default_project)
             return
         document = change.document
         key = (change.kind, namespace(document), str(metadata(document).get("name")))
@@ -121,10 +121,13 @@ class Wait:
         else:
             self._refuse_stalled(document)
 
-    def _synced(self, kind: str) -> None:
-        for key in [key for key in self.open if key[0] == kind and key not in self.listed]:
-            self._deleted(key)
-        self.listed = {key for key in self.listed if key[0] != kind}
+    def _synced(self, kind: str, project: str) -> None:
+        """The list of one topic is complete. Those of the same kind in other projects may not be."""
+        expected = [key for key in self.open if key[0] == kind and key[1] in ("", project)]
+        for key in expected:
+            if key not in self.listed:
+                self._deleted(key)
+        self.listed.difference_update(expected)
 
     def _deleted(self, key: tuple[str, str, str]) -> None:
         target = self.open[key]

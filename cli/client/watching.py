@@ -32,6 +32,8 @@ class Change(NamedTuple):
     type: str
     kind: str
     summary: Summary = NOTHING
+    project: str = ""
+    """For SYNCED: the project of the topic."""
 
     @property
     def document(self) -> Document:
@@ -118,7 +120,7 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Chang
                 answer = client.get(path, topic.query)
                 outage.end()
                 yield from _read_changes("LISTED", topic, answer)
-                yield Change("SYNCED", kind.name)
+                yield Change("SYNCED", kind.name, project=topic.project)
                 revision = str((answer.get("metadata") or {}).get("resourceVersion", ""))
                 yield from _stream(client, path, topic, revision, deadline)
             except Unreachable as error:

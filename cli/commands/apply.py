@@ -31,6 +31,7 @@ from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit_json, emit_yaml
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say, tint, warn
+from rmctl.cli.reporting import restore_keys
 from rmctl.cli.views import reservation_preview
 from rmctl.cli.views.editable import as_yaml, editable
 from rmctl.cli.views.interrupted import interrupted_lines
@@ -144,6 +145,7 @@ def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence
     try:
         return session.client.send("POST", path, whole)
     except ServerRefused as error:
+        restore_keys(error, (str(manifest.metadata.get("key") or manifest.name) for manifest in manifests))
         if error.exit_code != USAGE or not error.causes:
             raise
         raise BadManifest(located(error.causes, manifests), hint=error.hint) from None

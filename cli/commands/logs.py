@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import base64
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from functools import partial
+from queue import SimpleQueue
+from threading import Lock, Thread
 from typing import Annotated
 
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.fetching import fetch, fetch_all, select_targets
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
@@ -22,10 +26,13 @@ from rmctl.cli.output.sizes import size_of
 from rmctl.cli.output.terminal import on_terminal, safe_lines, say, warn
 from rmctl.cli.views.wire import Document, spec
 from rmctl.resources.instants import timestamp
-from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.names import ROLES, JobKey, job_key
 from rmctl.resources.records.exits import signal_name
 
+Write = Callable[[str], None]
 TAIL_BYTES = 65536
+MAX_FOLLOWED = 64
+_STDOUT = Lock()
 EXEC_TIMEOUT = "60s"
 LONGEST_EXEC_SECONDS = 600.0
 MAX_INPUT = 1024 * 1024
@@ -37,7 +44,15 @@ RECONNECT_SECONDS = 45.0
 
 def logs(
     context: typer.Context,
-    job: Annotated[str, typer.Argument(metavar="JOB", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, or BUNDLE if it has one job")],
+    job: Annotated[
+        str | None, typer.Argument(metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, or BUNDLE if it has one job")
+    ] = None,
+    selector: Annotated[
+        str | None,
+        typer.Option(
+            "-l", "--selector", metavar="SELECTOR", help="all jobs with these labels, each line after its job's name"
+        ),
+    ] = None,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="keep printing new output until Ctrl-C")] = False,
     tail: Annotated[int | None, typer.Option(min=0, metavar="N", help="print only the last N lines; or -n N")] = None,
     since: Annotated[
@@ -63,30 +78,72 @@ def logs(
         raise UsageProblem(f"-f and {words[0]} cannot be combined")
     if len(words) > 1:
         raise UsageProblem(f"{words[0]} and {words[1]} cannot be combined")
-    key = _find_job(session, job, role)
-    path = f"{paths.item(Target(JOB, key.wire), session.project)}/log"
+    if (job is None) == (selector is None):
+        raise UsageProblem("either JOB or -l SELECTOR is required", hint="rmctl logs --help")
     query = {
         **({"attempt": str(attempt)} if attempt is not None else {}),
         **({"previous": "true"} if previous else {}),
         **({"all": "true"} if everything else {}),
         **({} if since is None else _since(since)),
     }
+    if job is None:
+        return _print_selected(session, selector or "", role, query, tail, follow=follow)
+    return _print_job(session, _find_job(session, job, role), query, tail, _write_log, follow=follow)
+
+
+def _print_selected(
+    session: Session, selector: str, role: str | None, query: dict[str, str], tail: int | None, *, follow: bool
+) -> int:
+    """Print the output of each job in turn, or follow all of them concurrently."""
+    found = (job_key(target.name) for target in select_targets(session, JOB, selector))
+    keys = [key for key in found if key is not None and role in (None, key.role)]
+    if not follow:
+        for key in keys:
+            _print_job(session, key, query, tail, partial(_write_named, key), follow=False)
+        return 0
+    if len(keys) > MAX_FOLLOWED:
+        raise UsageProblem(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
+    results: SimpleQueue[Exception | None] = SimpleQueue()
+
+    def follow_one(key: JobKey) -> None:
+        own = Session(session.flags)  # a connection serves one stream
+        try:
+            with closing(own.client):
+                _print_job(own, key, query, tail, partial(_write_named, key), follow=True)
+        except Exception as error:  # noqa: BLE001 (the main thread raises it)
+            results.put(error)
+        else:
+            results.put(None)
+
+    for key in keys:
+        Thread(target=follow_one, args=(key,), daemon=True).start()
+    for _ in keys:
+        if (error := results.get()) is not None:
+            raise error
+    return 0
+
+
+def _print_job(
+    session: Session, key: JobKey, query: dict[str, str], tail: int | None, write: Write, *, follow: bool
+) -> int:
+    path = f"{paths.item(Target(JOB, key.wire), session.project)}/log"
+    lines = {} if tail is None else {"tailLines": str(tail)}
+    previous = "previous" in query
     if follow:
         start = {"tailBytes": str(TAIL_BYTES)} if tail is None and len(query) == 0 else {}
-        lines = {} if tail is None else {"tailLines": str(tail)}
-        return _print_stream(session, path, {**query, **start, **lines, "follow": "true"}, key)
-    if since is not None or everything or attempt is not None:
-        return _print_stream(session, path, {**query, **({} if tail is None else {"tailLines": str(tail)})}, key)
+        return _print_stream(session, path, {**query, **start, **lines, "follow": "true"}, key, write)
+    if query.keys() - {"previous"}:
+        return _print_stream(session, path, {**query, **lines}, key, write)
     text, headers = session.client.text_and_headers(path, {**query, "tailBytes": str(TAIL_BYTES)})
     if "rmctl-log-stored" in headers:
         warn(f"{headers['rmctl-log-stored']} did not return any output; this is the last that the server has")
     cut = "rmctl-log-truncated" in headers
     kept = _whole_lines(text, cut=cut)
     if tail is not None and tail > len(kept) and cut:
-        return _print_stream(session, path, {**query, "tailLines": str(tail)}, key)
+        return _print_stream(session, path, {**query, **lines}, key, write)
     if tail is not None:
         kept = kept[len(kept) - tail :] if tail < len(kept) else kept
-    _write_log("".join(kept))
+    write("".join(kept))
     if not text:
         say(f"job/{key.people} has no output")
     elif previous or (cut and tail is None):
@@ -150,7 +207,7 @@ def _check_bundle(session: Session, name: str, jobs: list[Document]) -> None:
         raise
 
 
-def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKey) -> int:
+def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKey, write: Write) -> int:
     """Print output as it arrives, and say what is missing of it."""
     headers: dict[str, str] = {}
     empty = True
@@ -159,7 +216,7 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
             warn(_gap(part))
             continue
         empty = False
-        _write_log(part.decode("utf-8", "backslashreplace"))
+        write(part.decode("utf-8", "backslashreplace"))
         if "follow" in query:
             sys.stdout.flush()
     missing = headers.get("rmctl-log-missing") or headers.get("rmctl-log-stored")
@@ -168,6 +225,8 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
         warn(f"{missing.replace(',', ', ')} did not return any output{kept}")
     elif empty:
         say(f"job/{key.people} has no output{' since then' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}")
+    if "rmctl-log-untimed" in headers:
+        warn("--since was not applied: the server has the end of this output, but not the times of its lines")
     if "rmctl-log-earlier" in headers:
         say(f"this is attempt {headers.get('rmctl-log-attempt', '-')} only; with the attempts before it: --all")
     return 0
@@ -180,6 +239,13 @@ def _gap(count: int) -> str:
 
 def _write_log(text: str) -> None:
     sys.stdout.write(safe_lines(text.replace("\r\n", "\n")))
+
+
+def _write_named(key: JobKey, text: str) -> None:
+    if text:
+        lines = text.replace("\r\n", "\n").removesuffix("\n").split("\n")
+        with _STDOUT:
+            _write_log("".join(f"[{key.people}] {line}\n" for line in lines))
 
 
 def execute(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import sys
 import time
@@ -33,6 +34,8 @@ ENDED = ("completed", "dropped")
 OUTPUT_SECONDS = 30.0
 KEPT_MIB = 2048
 """As much output as a node keeps of all jobs by default, so that a slow reader of stdout misses none."""
+UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
+"""A `${` that is neither escaped nor the start of a reference to an address."""
 MOST_REPEATED = 32 * 1024 * 1024
 """Bytes of output that are read again after a lost connection, to go on behind them."""
 
@@ -76,7 +79,7 @@ def run(
         "jobs": [
             {
                 "jobName": JOB_NAME,
-                **({"command": command} if command else {}),
+                **({"command": list(map(_verbatim, command))} if command else {}),
                 **({"image": image} if image else {}),
                 **({"node": node} if node else {}),
                 "env": _environment(env or ()),
@@ -111,7 +114,15 @@ def _environment(words: Any) -> dict[str, str]:
     for word in words:
         if "=" not in word[1:]:
             raise UsageProblem(f'--env "{word}": must be NAME=VALUE')
-    return dict(word.split("=", 1) for word in words)
+    return {name: _verbatim(value) for name, value in (word.split("=", 1) for word in words)}
+
+
+def _verbatim(text: str) -> str:
+    """Escapes every `${`, so that the text reaches the command unchanged.
+
+    The escape `$${` and references to addresses keep their meaning. Neither is of use in a shell.
+    """
+    return UNESCAPED.sub("$${", text)
 
 
 def _attend(session: Session, bundle: Target, limit: float | None) -> int:
@@ -132,6 +143,7 @@ def _attend(session: Session, bundle: Target, limit: float | None) -> int:
             if status(found).get("phase") in ENDED:
                 patience = patience or Deadline(OUTPUT_SECONDS)
                 if _is_complete(output, patience):
+                    output.print_stored_end()
                     return _check_output(output, _exit_code(found))
         except Unreachable as error:
             if output.printed > MOST_REPEATED:
@@ -184,7 +196,8 @@ def _check_output(output: Output, code: int) -> int:
     amount = size_of(output.lost) if output.lost else "some"
     problem = f"{amount} of the command's output was lost: the node removed it before it was read"
     if output.cut:
-        problem = f"the end of the command's output was lost: {output.missing or 'the node'} did not return it"
+        part = "beginning" if output.only_end else "end"
+        problem = f"the {part} of the command's output was lost: {output.missing or 'the node'} did not return it"
     if code == 0:
         raise CliError(problem, hint="let the command write a file, or print less, as with gzip")
     warn(problem)
@@ -206,6 +219,8 @@ class Output:
         self.lost = 0
         self.cut = False
         """Whether the server itself has too little of the output to go on."""
+        self.only_end = False
+        """Whether nothing but the end of the output was printed."""
         self.missing = ""
         """The nodes that did not return the output when it was last asked for."""
 
@@ -228,6 +243,14 @@ class Output:
                 at += len(part)
                 self.printed = max(self.printed, at)
         self.missing = headers.get("rmctl-log-stored") or headers.get("rmctl-log-missing") or ""
+
+    def print_stored_end(self) -> None:
+        """If the node has returned nothing, print the whole lines of the end that the server has."""
+        if self.cut and not self.printed:
+            parts = stream_output(self._session, self._path, {}, {})
+            end = b"".join(part for part in parts if isinstance(part, bytes))
+            self._write(end.partition(b"\n")[2] or end)
+            self.only_end = bool(end)
 
     def _skip_to(self, place: int) -> None:
         if place > self.printed:

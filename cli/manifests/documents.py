@@ -10,7 +10,7 @@ from typing import Any
 from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, Cause, Problem
 from rmctl.cli.manifests.file_texts import BadFile, insert_texts
-from rmctl.cli.manifests.files import Source, sources
+from rmctl.cli.manifests.files import STDIN, Source, sources
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.json import read_json
@@ -66,10 +66,21 @@ class Manifest:
 
 
 def load(names: Sequence[str], *, recursive: bool = False) -> list[Manifest]:
-    """The documents of files and directories, in order. Raises BadManifest for the first invalid file."""
+    """The documents of files and directories, in order. Files without a document are skipped.
+
+    Raises BadManifest for the first invalid file, and if no file has a document.
+    """
     if not names:
         raise BadManifest([Problem("", messages.NO_INPUT)])
-    found = [manifest for source in sources(list(names), recursive=recursive) for manifest in _read_documents(source)]
+    found: list[Manifest] = []
+    has_documents = False
+    for source in sources(list(names), recursive=recursive):
+        lines = Lines(source.text)
+        for parsed in _read_documents(source, lines):
+            has_documents = True
+            found += _resources(source, lines, parsed, parsed.value, "")
+    if not has_documents:
+        raise BadManifest([Problem(safe(STDIN if name == "-" else name), messages.EMPTY) for name in names])
     _check_duplicates(found)
     return found
 
@@ -84,16 +95,11 @@ def located(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> list[Prob
     return problems
 
 
-def _read_documents(source: Source) -> Iterator[Manifest]:
-    lines = Lines(source.text)
+def _read_documents(source: Source, lines: Lines) -> list[Parsed]:
     try:
-        documents = _parse(source)
+        return _parse(source) if source.text.strip() else []
     except Malformed as error:
         raise _bad(source, lines, error) from None
-    if not documents:
-        raise BadManifest([Problem(safe(source.name), messages.EMPTY)])
-    for parsed in documents:
-        yield from _resources(source, lines, parsed, parsed.value, "")
 
 
 def _parse(source: Source) -> list[Parsed]:

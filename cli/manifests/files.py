@@ -112,8 +112,6 @@ def _decode(name: str, data: bytes) -> Source:
         text = decode(data)
     except NotUtf8 as error:
         raise _bad(name, str(error)) from None
-    if not text.strip():
-        raise _bad(name, messages.EMPTY)
     return Source(name, text)
 
 

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from rmctl.cli.output.terminal import out, safe, safe_json
+from rmctl.cli.output.terminal import out, safe, safe_json, use_utf8
 from rmctl.resources.names import shown
 
 Document = dict[str, Any]
@@ -43,6 +43,7 @@ def emit(document: Document, form: str) -> None:
 
 def emit_json(document: Any, *, compact: bool = False) -> None:
     """Indented, or on one line."""
+    use_utf8()
     text = json.dumps(document, ensure_ascii=False, indent=None if compact else 2)
     out(safe_json(text))
 
@@ -64,6 +65,7 @@ def emit_yaml(document: Document) -> None:
     if safe(text.replace("\n", "")) != text.replace("\n", ""):
         yaml.allow_unicode = False
         text = _dump(yaml, document, io.StringIO())
+    use_utf8()
     out(text.rstrip("\n"))
 
 

@@ -52,6 +52,12 @@ def prepare() -> None:
             stream.reconfigure(errors="backslashreplace")
 
 
+def use_utf8() -> None:
+    """Switches stdout to UTF-8, for output that programs read: the escapes of another encoding would change values."""
+    if hasattr(sys.stdout, "reconfigure") and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(encoding="utf-8", errors="backslashreplace")
+
+
 def out(text: str = "") -> None:
     """Prints one line of data, which must have passed through `safe`."""
     sys.stdout.write(text + "\n")

@@ -8,8 +8,10 @@ from typing import Annotated, Any
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import select_targets
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, target_named
+from rmctl.cli.client.targets import targets as parse_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, Gone, await_goal
 from rmctl.cli.errors import ServerRefused, UsageProblem
 from rmctl.cli.manifests.documents import load
@@ -32,12 +34,19 @@ def delete(
             "-f", "--filename", metavar="FILE", help="delete the resources in this file or directory; repeatable"
         ),
     ] = None,
+    selector: Annotated[
+        str | None,
+        typer.Option("-l", "--selector", metavar="SELECTOR", help="delete the resources of KIND with these labels"),
+    ] = None,
     recursive: Annotated[bool, typer.Option("-R", "--recursive", help="include subdirectories")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the resources are deleted")] = True,
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit of --wait")] = DEFAULT_TIMEOUT,
     dry_run: Annotated[str, typer.Option("--dry-run", metavar="server", help="check, but delete nothing")] = "",
     ignore_not_found: Annotated[
-        bool, typer.Option("--ignore-not-found", help="succeed if a resource does not exist")
+        bool,
+        typer.Option(
+            "--ignore-not-found/--no-ignore-not-found", show_default=False, help="succeed if a resource does not exist"
+        ),
     ] = False,
     uid: Annotated[str, typer.Option(metavar="UID", help="delete only if the UID matches")] = "",
     force: Annotated[bool, typer.Option("--force", help="delete now and ignore finalizers")] = False,
@@ -45,7 +54,7 @@ def delete(
         str, typer.Option("--reason", metavar="TEXT", help="reason for the audit log; required with --force")
     ] = "",
 ) -> int:
-    """Delete resources by name, after stopping their jobs. Exits 3 if a resource does not exist, 7 on timeout."""
+    """Delete resources, after stopping their jobs. Exits 3 if a named resource does not exist, 7 on timeout."""
     session: Session = context.obj
     limit = seconds(timeout, "--timeout")
     if dry_run not in ("", "server"):
@@ -55,7 +64,13 @@ def delete(
     if force and not reason:
         raise UsageProblem("--force requires --reason, which is recorded in the audit log")
     form = session.output("json", "yaml", "name")
-    targets = _targets(session, what or [], files or [], recursive)
+    if selector is None:
+        targets = _targets(session, what or [], files or [], recursive)
+    elif files:
+        raise UsageProblem("-l and -f cannot be combined")
+    else:
+        targets = _selected(session, what or [], selector)
+        ignore_not_found = True  # a selected resource may be deleted by someone else meanwhile
     if uid and len(targets) != 1:
         raise UsageProblem("--uid allows only one resource")
     if force:
@@ -92,6 +107,15 @@ def _targets(session: Session, what: list[str], files: list[str], recursive: boo
         kind = session.kind(manifest.kind)
         found.append(target_named(kind, manifest.name, manifest.project))
     return found[::-1]
+
+
+def _selected(session: Session, what: list[str], selector: str) -> list[Target]:
+    if not what:
+        raise UsageProblem("-l requires a kind", hint="rmctl delete bundles -l KEY=VALUE")
+    kinds = parse_targets(what, session.kind)
+    if any(target.name for target in kinds):
+        raise UsageProblem("a selector cannot be combined with a name")
+    return [target for asked in kinds for target in select_targets(session, asked.kind, selector)]
 
 
 def _request_deletion(

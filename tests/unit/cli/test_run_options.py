@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.agent.jobs.environment import fill
 from tests.support.cli_objects import a_job, a_node, a_pool
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, Reply, Request
@@ -43,6 +44,21 @@ def test_something_has_to_run(rmctl: Rmctl) -> None:
     assert (ran.code, ran.err) == (2, "rmctl: error: a command is required: rmctl run -- COMMAND [ARGUMENT]...\n")
 
 
+@pytest.mark.parametrize(
+    ("typed", "received"),
+    [
+        *((text, text) for text in ("${X-unset} ${A:-${B}}", "${port} ${param.a} ${job.id}", "${", "$$ $X")),
+        ("$${HOME}", "${HOME}"),
+        ("${node.address}:${PORT}", "10.0.0.5:${PORT}"),
+        ("${job.shop/db.address}", "10.0.0.6"),
+    ],
+)
+def test_arguments_arrive_as_typed_except_for_addresses(api: FakeApi, rmctl: Rmctl, typed: str, received: str) -> None:
+    (job,) = bundle_of(api, rmctl, "--pool", "local", "--env", f"A={typed}", "--", "echo", typed)["jobs"]
+    addresses = {"node.address": "10.0.0.5", "job.shop/db.address": "10.0.0.6"}
+    assert [fill(text, addresses, "") for text in (job["command"][1], job["env"]["A"])] == [received] * 2
+
+
 def output(text: str, **headers: str) -> Reply:
     """Output in which GAP stands for the word that the client chose."""
 
@@ -75,3 +91,13 @@ def test_output_of_an_unknown_place_is_not_printed(api: FakeApi, rmctl: Rmctl) -
     end = output("9\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
     away = output("1\n2\nGAP 0\n8\n", **{"Rmctl-Log-Stored": "db1"})
     assert run_to_end(api, rmctl, 0, end, away, output("1\n2\n3\n9\n")) == Ran(0, "1\n2\n3\n9\n", "")
+
+
+def test_the_stored_end_is_printed_if_the_node_never_returns_the_output(
+    api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rmctl.cli.commands.run.OUTPUT_SECONDS", 0.0)
+    end = output("7\n98\n99\n", **{"Rmctl-Log-Stored": "db1", "Rmctl-Log-Truncated": "true"})
+    ran = run_to_end(api, rmctl, 0, end)
+    assert (ran.code, ran.out) == (1, "98\n99\n")
+    assert ran.err.startswith("rmctl: error: the beginning of the command's output was lost: db1 did not return it\n")

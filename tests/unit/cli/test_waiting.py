@@ -72,3 +72,9 @@ def test_a_deadline_counts_down() -> None:
     assert first is not None
     assert second is not None
     assert 0 < second <= first <= 600
+
+
+def test_the_list_of_one_project_says_nothing_about_another() -> None:
+    wait = Wait([Target(BUNDLE, "hello"), Target(BUNDLE, "channel", "shop")], Gone(), "default")
+    wait.take(Change("SYNCED", "bundle", project="default"))
+    assert [target.name for target in wait.open.values()] == ["channel"]
