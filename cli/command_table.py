@@ -86,7 +86,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "reserve": Verb("rmctl.cli.commands.reserve", "reserve", "reserve devices and capacity for a time"),
         "dev": Verb("rmctl.cli.commands.dev", "app", "replay a placement decision, or run a fake GitHub API"),
         "completion": Verb("rmctl.cli.completion", "completion", "print a completion script for bash, zsh or fish"),
-        "version": Verb("rmctl.cli.commands.server", "version", "print the versions of client and server"),
+        "version": Verb("rmctl.cli.commands.version", "version", "print the versions of client and server"),
     },
 }
 ALIASES = {

@@ -205,6 +205,13 @@ def refused_starts(tx: Tx, target: str, since: float) -> tuple[EffectRecord, ...
     return tuple(map(record_of, tx.execute(_refused_starts, {"t": target, "since": since})))
 
 
+def owners_of_lacking_starts(tx: Tx, target: str, since: float) -> tuple[str, ...]:
+    """The uids of the jobs that a node has refused since an instant because it lacks something that they need."""
+    refused = (table.c.target == target, table.c.state == "rejected", table.c.code.in_(LACKING))
+    owners = select(table.c.uid).where(*refused, table.c.completed_at > since).distinct().order_by(table.c.uid)
+    return tuple(tx.execute(owners).scalars())
+
+
 def list_all(tx: Tx, limit: int = 1000) -> tuple[EffectRecord, ...]:
     """The newest effects of all resources, newest first."""
     return tuple(map(record_of, tx.execute(_all.limit(limit))))

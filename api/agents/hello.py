@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from rmctl.api.agents.instances import Standing, put_instance, put_newer, standing, wake_job
 from rmctl.api.agents.join import Identified, NotAllowed, NotKnown, identify
 from rmctl.api.agents.messages import Hello, JobFolder
+from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Disconnect, Pool
@@ -67,6 +68,7 @@ def accept_hello(
     claims = ledger.list_job_claims(tx, hello.node)
     missing_reason = "node restarted" if restarted else "lost with its agent's memory"
     superseded = _store_instances(tx, hello, claims, missing_reason)
+    retry_refused_jobs(tx, hello, before)
     as_before = before is not None and not restarted and before.inventory == hello.inventory
     queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_SECONDS if as_before and node.status.phase == "running" else 0.0))
     kept_jobs, stale_folders = _sort_folders(tx, hello.kept, claims)

@@ -26,7 +26,6 @@ from rmctl.api.agents.messages import (
     Hello,
     JobFolder,
     Malformed,
-    command_to_wire,
     hello_of,
     parse_log_tail,
     parse_message,
@@ -34,6 +33,7 @@ from rmctl.api.agents.messages import (
     parse_report,
     parse_result,
 )
+from rmctl.api.agents.old_agents import Translator, translator_for
 from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.report_batch import Report, ReportBatch
 from rmctl.api.agents.reports import AgentFacts, Greeting
@@ -198,7 +198,7 @@ class AgentService:
 
     async def _session(self, requests: Requests, context: Context) -> None:
         hello = await self._hello(requests)
-        stream = _Stream(asyncio.get_running_loop(), context)
+        stream = _Stream(asyncio.get_running_loop(), context, translator_for(hello))
         lock = self._locks.setdefault(hello.node, asyncio.Lock())
         async with lock:
             resyncs = self._resyncs
@@ -383,8 +383,9 @@ class _Stream:
     It is None while the server handles one.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context, to_wire: Translator) -> None:
         self._loop = loop
+        self._to_wire = to_wire
         self._context = context
         self._queue: asyncio.Queue[wire.Down | StreamEnded] = asyncio.Queue()
         self._arrived: deque[wire.Down | StreamEnded] = deque()
@@ -444,7 +445,7 @@ class _Stream:
         await self._none.wait()
 
     def deliver(self, command: Command) -> None:
-        self._from_thread(wire.Down(command=command_to_wire(command)))
+        self._from_thread(wire.Down(command=self._to_wire(command)))
 
     def close(self, reason: str) -> None:
         self._from_thread(StreamEnded(grpc.StatusCode.UNAVAILABLE, reason))

@@ -18,6 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rmctl.api.http import messages, roles
 from rmctl.api.http.audit import RefusedRequests
+from rmctl.api.http.client_versions import version_header
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.metrics import Metrics
 from rmctl.api.http.pages import session
@@ -61,7 +62,7 @@ class AuthMiddleware:
             await self._app(scope, receive, send)
             return
         scope = {**scope, "path": raw_path(scope), "state": dict(scope.get("state") or {})}
-        version = self._services.server.version.encode()
+        version = version_header(scope, self._services.server.version)
         stream = RevocableStream(scope, receive, send, self._find_caller, self._services.recheck_seconds)
 
         async def send_with_version(message: Message) -> None:

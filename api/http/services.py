@@ -43,6 +43,7 @@ class ServerInfo:
     started_at: float
     listeners: tuple[str, ...] = ()
     agents: tuple[str, ...] = ()
+    commit: str = ""
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from rmctl.cli import messages
 from rmctl.cli.client.address import Address
 from rmctl.cli.errors import Cause, ServerRefused, Unreachable, UsageProblem
 from rmctl.cli.output.terminal import safe, warn
+from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.version import VERSION
 
 Document = dict[str, Any]
@@ -260,7 +261,7 @@ class Client:
     def _request(
         self, connection: HTTPConnection, method: str, target: str, body: object, content_type: str
     ) -> HTTPResponse:
-        headers = {"Accept": "application/json", "User-Agent": f"rmctl/{VERSION}"}
+        headers = {"Accept": "application/json", "User-Agent": f"rmctl/{VERSION}", STORED_NAMES_HEADER: "true"}
         data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
         if data is not None:
             headers["Content-Type"] = content_type
@@ -330,9 +331,8 @@ def _target(path: str, query: Mapping[str, str] | None) -> str:
 
 
 def _compatible_version(version: str) -> str:
-    """The part of a version that client and server must share: the major version, and the minor one below 1.0."""
-    major, _, rest = version.partition(".")
-    return f"0.{rest.partition('.')[0]}" if major == "0" else major
+    """The part of a version that client and server must share: the major version."""
+    return version.partition(".")[0]
 
 
 def refusal(code: int, status: dict[str, Any]) -> ServerRefused:

@@ -14,14 +14,13 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError, ServerRefused, TimedOut, Unreachable, UsageProblem
 from rmctl.cli.output.durations import seconds, span
-from rmctl.cli.output.formats import emit, emit_json, emit_yaml, listed
+from rmctl.cli.output.formats import emit, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.wire import World
 from rmctl.resources.durations import format_age
-from rmctl.resources.version import VERSION
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
 STOP_TIMEOUT = "30s"
@@ -189,28 +188,3 @@ def _cell(value: Any) -> str:
     if isinstance(value, dict):
         return ", ".join(f"{key} {one}" for key, one in value.items()) or "-"
     return str(value)
-
-
-def version(
-    context: typer.Context,
-    client: Annotated[bool, typer.Option("--client", help="print only the version of this client")] = False,
-) -> int:
-    """Print the versions of client and server. Exits 4 if no server answers."""
-    session: Session = context.obj
-    form = session.output("json", "yaml")
-    if not form:
-        out(f"rmctl   {VERSION}")
-    found = {"client": VERSION}
-    if not client:
-        answer = session.client.get(paths.VERSION)
-        found["server"] = _rmctl_version(str(answer.get("version") or answer.get("gitVersion") or ""))
-        if not form:
-            out(safe(f"server  {found['server']}  {session.address}"))
-    if form:
-        (emit_json if form == "json" else emit_yaml)(found)
-    return 0
-
-
-def _rmctl_version(text: str) -> str:
-    """The last part of `v1.32.0+rmctl.0.1.0`, which starts with a version of the Kubernetes API."""
-    return text.rpartition("+rmctl.")[2].removeprefix("v")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.cli.commit import COMMIT_FILE, find_commit
 from tests.architecture.tree import ROOT
 from tests.support.fleet import a_fleet
 
@@ -82,6 +83,10 @@ def test_the_wheel_carries_all_that_a_server_reads(wheel: Path) -> None:
     wanted = {name if name.startswith("rmctl/") else f"rmctl/{name}" for name in tree}
     extra = {name for name in names if not name.startswith("rmctl_fleet-")} - wanted
     assert (wanted - names, {name for name in extra if not name.startswith("rmctl/")}) == (set(), set())
+
+
+def test_the_wheel_records_its_commit(wheel: Path) -> None:
+    assert zipfile.ZipFile(wheel).read(f"rmctl/{COMMIT_FILE}").decode() == f"{find_commit()}\n"
 
 
 @pytest.mark.one_of("installations")

@@ -45,7 +45,7 @@ class ServerRoutes:
             ROOT: discovery.kinds,
             "/api/v1": discovery.core_kinds,
             "/openapi/v3/api/v1": core_kinds.document,
-            "/version": lambda: discovery.version(self._services.server.version),
+            "/version": lambda: discovery.version(self._services.server.version, self._services.server.commit),
         }
         return [
             Route("/healthz", self.show_health, methods=["GET"]),

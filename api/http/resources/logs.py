@@ -111,6 +111,11 @@ class LogRoutes:
         text = _end_of(stored, wanted)
         if len(text) < len(stored):
             headers["Rmctl-Log-Truncated"] = "true"
+        if wanted.since and known.tail is not None:  # the stored output has one time: that of its last line
+            if known.tail.at < wanted.since:
+                text = b""
+            elif text:
+                headers["Rmctl-Log-Untimed"] = "true"
         if wanted.follow:
             stored_output = self._follow_stored(known, text, wanted)
             return StreamingResponse(stored_output, media_type=TEXT, headers=headers)
@@ -181,7 +186,10 @@ class LogRoutes:
                 exists, now = await self._hub.read(self._threads, lambda tx: _current(tx, known.uid))
                 if now is not None and (last is None or now.text != last.text or now.instance != last.instance):
                     same = last is not None and now.instance == last.instance
-                    yield new_output(last.text if same and last else b"", now.text, missing)
+                    before = last.text if same and last else b""
+                    if now.truncated and not before:
+                        yield missing
+                    yield new_output(before, now.text, missing)
                     last = now
                 if not exists or ended:
                     return

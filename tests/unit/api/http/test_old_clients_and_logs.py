@@ -1,0 +1,53 @@
+"""What the API does for clients and agents of older versions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from rmctl.api.http.services import ServerInfo
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import LogTail
+from rmctl.store import nodes, resources
+from tests.support.builders import a_job_spec
+from tests.support.http_serving import API, Served, serving
+
+
+@pytest.fixture(scope="module")
+def served() -> Iterator[Served]:
+    with serving(server=ServerInfo("0.2.0", 1, "/data", 0.0, commit="0123456789ab-dirty")) as running:
+        yield running
+
+
+def a_job(served: Served, name: str) -> tuple[str, str]:
+    """Its uid, and the path of its log."""
+    ref = Ref("job", f"b.primary.{name}", "default")
+    return served.store.write(lambda tx: resources.create(tx, ref, a_job_spec(name))).uid, f"{API}/jobs/{ref.name}/log"
+
+
+@pytest.mark.parametrize(("client", "told"), [("rmctl/0.1.0", "0.1.0"), ("rmctl/0.2.0", "0.2.0"), ("curl/8", "0.2.0")])
+def test_no_client_gets_a_version_header_that_it_would_refuse(served: Served, client: str, told: str) -> None:
+    answer = served.client.get("/version", headers={"User-Agent": client})
+    version = [answer.json()[field] for field in ("rmctl", "gitCommit", "gitTreeState")]
+    assert (answer.headers["Rmctl-Version"], version) == (told, ["0.2.0", "0123456789ab", "dirty"])
+
+
+@pytest.mark.parametrize(("since", "text", "untimed"), [(2000.0, "", False), (500.0, "one\ntwo\n", True)])
+def test_stored_output_is_older_than_since_or_marked(served: Served, since: float, text: str, untimed: bool) -> None:
+    uid, log = a_job(served, f"since-{since:g}")
+    served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, b"one\ntwo\n", False, 1000.0)))
+    answer = served.client.get(log, params={"sinceTime": rfc3339(since)})
+    assert (answer.text, "Rmctl-Log-Untimed" in answer.headers) == (text, untimed)
+
+
+def test_a_follower_is_told_that_stored_output_lacks_its_beginning(served: Served) -> None:
+    uid, log = a_job(served, "followed")
+    with served.client.stream("GET", log, params={"follow": "1", "untilEnd": "1", "gapMark": "GAP"}) as answer:
+        served.store.write(lambda tx: nodes.put_log_tail(tx, LogTail(uid, "i1", 1, b"nine\n", True, 1000.0)))
+        served.store.write(
+            lambda tx: resources.replace_status(tx, resources.by_uid(tx, uid), JobStatus(phase="completed"))
+        )
+        assert answer.read() == b"GAP 0\nnine\n"
