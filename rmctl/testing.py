@@ -99,7 +99,7 @@ class Trial:
         self._store = Store.in_memory(self.clock)
         self._runners = ThreadRunners(self.definition, self.clock)
         self._passes = DefinitionPasses(self._store, self.clock, self._runners, self._runners)
-        registry.define(self.definition.name)
+        registry.define(registry.stored_name(self.definition.name))
 
     def __enter__(self) -> Self:
         return self
@@ -212,7 +212,7 @@ class Trial:
             raise AssertionError(f"no effect with the key {effect} was applied, so that no process died")
 
     def _ref(self, key: str) -> Ref:
-        return Ref(self.definition.name, key, self._project)
+        return Ref(registry.stored_name(self.definition.name), key, self._project)
 
     def _next_due(self) -> float | None:
         with self._store.read() as tx:

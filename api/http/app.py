@@ -12,6 +12,7 @@ from starlette.responses import Response
 
 from rmctl.api.http import messages
 from rmctl.api.http.audit import RefusedRequests
+from rmctl.api.http.envelope import printable
 from rmctl.api.http.explain.why import Why
 from rmctl.api.http.kubernetes import access_reviews
 from rmctl.api.http.kubernetes.events import CoreEventRoutes
@@ -34,6 +35,7 @@ from rmctl.api.http.resources.logs import LogRoutes
 from rmctl.api.http.resources.planning import PlanRoutes
 from rmctl.api.http.resources.records import RecordRoutes
 from rmctl.api.http.services import Services
+from rmctl.api.http.shadowed_kinds import ShadowedKindsMiddleware
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.validation import Invalid
@@ -52,6 +54,8 @@ def build(services: Services) -> Starlette:
 
     async def respond(request: Request, error: Exception) -> Response:
         problem = messages.problem_of(error)
+        if isinstance(error, HTTPException) and error.status_code == 404:
+            problem = Problem(404, "NotFound", f"{problem.message}: {printable(request.scope['path'])}")
         if is_page(request.url.path):
             if problem.code == 403:  # most sessions only read
                 problem.hint = problem.hint or "rmctl open --act"
@@ -94,4 +98,5 @@ def build(services: Services) -> Starlette:
     app.add_middleware(
         AuthMiddleware, services=services, threads=threads, metrics=metrics, refused_requests=refused_requests
     )
+    app.add_middleware(ShadowedKindsMiddleware)  # outermost, so that every guard sees the stored kind
     return app

@@ -14,7 +14,7 @@ from rmctl.resources.kind import Kind
 from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
 from rmctl.resources.model import spelled
 from rmctl.resources.names import KIND, Ref, job_key, key_problem, label_problem, wire_of
-from rmctl.resources.registry import BUILT_IN, all_kinds, kind_named
+from rmctl.resources.registry import BUILT_IN, all_kinds, kind_of_document
 from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION
@@ -126,7 +126,7 @@ def _kind(document: Mapping[str, Any], expected: Kind | None, errors: list[Field
     if word is None:
         errors.append(FieldError("kind", "required"))
         return expected
-    found = kind_named(word) if isinstance(word, str) else None
+    found = kind_of_document(word, expected) if isinstance(word, str) else None
     if found is None:
         names = [known.name for known in all_kinds()]
         near = difflib.get_close_matches(word.lower(), names, n=1, cutoff=0.5) if isinstance(word, str) else []

@@ -23,6 +23,7 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.protocol import PeerProtocol
 from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
+from rmctl.cli.commit import find_commit
 from rmctl.cli.server import experiments
 from rmctl.cli.server.clouds import drivers
 from rmctl.cli.server.failpoints import Failpoint
@@ -55,6 +56,7 @@ from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources
 from rmctl.store.auth.secrets import SecretFiles, any_sealed
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
 
@@ -101,6 +103,7 @@ class Server:
         self._cluster = cluster = _cluster(settings, self._request_stop)
         self._environment = cluster.environment if cluster else Threads()
         self._store = cluster.store if cluster else Store.open(folder, self._environment, migrated=point.migrated)
+        self._store.write(rename_shadowing_kinds)
         if settings.kill_at:
             self._store.subscribe(point.committed)
         self._authority = _authority(folder / "tls", [*self._http, *self._agent_listeners], cluster)
@@ -272,6 +275,7 @@ class Server:
             now=self._environment.now,
             server=ServerInfo(
                 version=VERSION,
+                commit=find_commit(),
                 pid=os.getpid(),
                 data=str(settings.folder.absolute()),
                 started_at=self._manager.started_at,

@@ -16,6 +16,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.schedule import Schedule, ScheduleStatus
 from rmctl.resources.kinds.triggers import ref_of
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import resolve
 
 
 class ScheduleController:
@@ -24,7 +25,7 @@ class ScheduleController:
 
     def observe(self, resource: Schedule, reader: Reader) -> tuple[Ref, ...]:
         """The resources in `spec.wakes` that exist."""
-        named = [ref_of(one.kind, one.key, resource.project) for one in resource.spec.wakes]
+        named = [ref_of(resolve(one.kind), one.key, resource.project) for one in resource.spec.wakes]
         return tuple(ref for ref in named if reader.find(ref) is not None)
 
     def decide(self, resource: Schedule, view: tuple[Ref, ...], facts: Facts) -> Decision:

@@ -423,7 +423,7 @@ def test_paths_are_taken_as_they_are_sent(served):
     for path in ("bundles/ch%2d1", "bundles/a%2fb", "bundles/..%2f..%2fetc", "nothing/x"):
         refusal(served.client.get(f"{API}/namespaces/default/{path}"), 404)
     assert refusal(served.client.put(f"{API}/bundles"), 405)["reason"] == "MethodNotAllowed"
-    assert refusal(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path"
+    assert refusal(served.client.get("/nowhere"), 404)["message"] == "there is nothing at this path: /nowhere"
 
 
 def test_tables_explain_bundles_that_wait_in_a_large_apply() -> None:

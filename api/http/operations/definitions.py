@@ -20,7 +20,7 @@ from rmctl.api.http.threads import Threads
 from rmctl.controllers.definitions.runner_pool import NotLent
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import KIND, Ref
-from rmctl.resources.registry import BUILT_IN
+from rmctl.resources.registry import BUILT_IN, resolve, stored_name
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 
@@ -43,7 +43,7 @@ class DefinitionRoutes:
 
     async def schema(self, request: Request) -> Response:
         """The schema of a custom kind in one project, as part of an OpenAPI document."""
-        kind, project = request.path_params["kind"], request.query_params.get("project") or DEFAULT_PROJECT
+        kind, project = resolve(request.path_params["kind"]), request.query_params.get("project") or DEFAULT_PROJECT
         if self._services.shape is None or not KIND.fullmatch(kind) or kind in BUILT_IN:
             raise Problem(404, "NotFound", f'no file defines the kind "{printable(kind)}"')
         shape = await asyncio.to_thread(self._services.shape, Ref(kind, "", project))
@@ -65,6 +65,7 @@ class DefinitionRoutes:
             raise Problem(
                 403, "Forbidden", f"{printable(kind)}: a development session needs the unix socket of the server"
             )
+        kind = stored_name(kind)
         try:
             await asyncio.to_thread(
                 self._services.lend, Ref(kind, "", project), Path(fields["file"]), Path(fields["socket"])

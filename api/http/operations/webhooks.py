@@ -31,6 +31,7 @@ from rmctl.resources.kinds.triggers import filled, ref_of
 from rmctl.resources.kinds.webhook import Webhook
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.registry import resolve
 from rmctl.resources.resource import Resource
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx
@@ -195,7 +196,7 @@ def _payload(media: str, body: bytes) -> Document:
 def _named_resources(webhook: Resource[Any, Any], document: Document) -> list[Ref]:
     """The resources that the webhook wakes for this delivery; their names may come from its payload."""
     keys = [(target.kind, filled(target.key, document)) for target in webhook.spec.wakes]
-    return [ref_of(kind, key, webhook.project) for kind, key in keys if key]
+    return [ref_of(resolve(kind), key, webhook.project) for kind, key in keys if key]
 
 
 def _signing_key(secret: str) -> bytes:
