@@ -6,9 +6,8 @@ import base64
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from functools import partial
-from queue import SimpleQueue
-from threading import Lock, Thread
+from queue import Queue
+from threading import Thread
 from typing import Annotated
 
 import typer
@@ -32,7 +31,6 @@ from rmctl.resources.records.exits import signal_name
 Write = Callable[[str], None]
 TAIL_BYTES = 65536
 MAX_FOLLOWED = 64
-_STDOUT = Lock()
 EXEC_TIMEOUT = "60s"
 LONGEST_EXEC_SECONDS = 600.0
 MAX_INPUT = 1024 * 1024
@@ -99,28 +97,40 @@ def _print_selected(
     keys = [key for key in found if key is not None and role in (None, key.role)]
     if not follow:
         for key in keys:
-            _print_job(session, key, query, tail, partial(_write_named, key), follow=False)
+            _print_job(session, key, query, tail, _named(key, _write_log), follow=False)
         return 0
     if len(keys) > MAX_FOLLOWED:
         raise UsageProblem(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
-    results: SimpleQueue[Exception | None] = SimpleQueue()
+    arrived: Queue[str | Exception | None] = Queue(MAX_FOLLOWED)
 
-    def follow_one(key: JobKey) -> None:
+    def follow_job(key: JobKey) -> None:
         own = Session(session.flags)  # a connection serves one stream
         try:
             with closing(own.client):
-                _print_job(own, key, query, tail, partial(_write_named, key), follow=True)
+                _print_job(own, key, query, tail, _named(key, arrived.put), follow=True)
         except Exception as error:  # noqa: BLE001 (the main thread raises it)
-            results.put(error)
+            arrived.put(error)
         else:
-            results.put(None)
+            arrived.put(None)
 
     for key in keys:
-        Thread(target=follow_one, args=(key,), daemon=True).start()
+        Thread(target=follow_job, args=(key,), daemon=True).start()
     for _ in keys:
-        if (error := results.get()) is not None:
-            raise error
+        while (part := arrived.get()) is not None:
+            if isinstance(part, Exception):
+                raise part
+            _write_log(part)
     return 0
+
+
+def _named(key: JobKey, write: Write) -> Write:
+    """Puts the job's name before each line."""
+
+    def write_lines(text: str) -> None:
+        if text:
+            write("".join(f"[{key.people}] {line}\n" for line in text.removesuffix("\n").split("\n")))
+
+    return write_lines
 
 
 def _print_job(
@@ -217,8 +227,6 @@ def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKe
             continue
         empty = False
         write(part.decode("utf-8", "backslashreplace"))
-        if "follow" in query:
-            sys.stdout.flush()
     missing = headers.get("rmctl-log-missing") or headers.get("rmctl-log-stored")
     if missing:
         kept = "; this is the last that the server has" if "rmctl-log-stored" in headers else ""
@@ -239,13 +247,7 @@ def _gap(count: int) -> str:
 
 def _write_log(text: str) -> None:
     sys.stdout.write(safe_lines(text.replace("\r\n", "\n")))
-
-
-def _write_named(key: JobKey, text: str) -> None:
-    if text:
-        lines = text.replace("\r\n", "\n").removesuffix("\n").split("\n")
-        with _STDOUT:
-            _write_log("".join(f"[{key.people}] {line}\n" for line in lines))
+    sys.stdout.flush()
 
 
 def execute(
