@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.cli.commit import COMMIT_FILE, find_commit
 from tests.architecture.tree import ROOT
 from tests.support.demo import run_once
 
@@ -72,19 +73,20 @@ def test_the_wheel_carries_all_that_a_server_reads(wheel: Path) -> None:
     assert (wanted - names, {name for name in extra if not name.startswith("rmctl/")}) == (set(), set())
 
 
-@pytest.mark.slow
+def test_the_wheel_records_its_commit(wheel: Path) -> None:
+    assert zipfile.ZipFile(wheel).read(f"rmctl/{COMMIT_FILE}").decode() == f"{find_commit()}\n"
+
+
 def test_the_wheel_runs_the_examples(wheel: Path, project: Path, golden: Callable[[str, str], None]) -> None:
     golden("cli/demo-once.txt", run_examples(install(str(wheel), project / "environment")))
 
 
-@pytest.mark.slow
 def test_an_installation_from_git_runs_the_examples(project: Path) -> None:
     """It installs the last commit, whose output may differ from the working tree's golden file."""
     output = run_examples(install(f"git+file://{ROOT}", project / "environment"))
     assert {"bundle/hello", "pull-request/acme/site#12", "text-file/motd"} <= set(output.split())
 
 
-@pytest.mark.slow
 def test_the_sdist_installs_the_same_files_as_the_wheel(wheel: Path, tmp_path: Path) -> None:
     programs = install(str(build("sdist", tmp_path / "sdist")), tmp_path / "environment")
     (packages,) = programs.parent.glob("lib/python*/site-packages")
