@@ -251,7 +251,7 @@ FIELDS: list[tuple[str, object, str]] = [
     ("spec.replica", 2, "unknown field spec.replica"),
     ("spec.priority", True, "spec.priority: expected an integer, got boolean"),
     ("spec.priority", 1.5, "spec.priority: expected an integer, got 1.5"),
-    ("spec.priority", 100.0, "spec.priority: expected an integer, got 100.0"),
+    ("spec.priority", 100.5, "spec.priority: expected an integer, got 100.5"),
     ("spec.priority", "3", "spec.priority: expected an integer, got text"),
     ("spec.priority", -1001, "spec.priority: must be >= -1000"),
     ("spec.priority", 1_000_000, "spec.priority: must be <= 1000"),

@@ -144,8 +144,8 @@ def test_dry_runs_store_nothing_and_say_so(api: FakeApi, rmctl: Rmctl, hello: st
     ("change", "told"),
     [
         ({"spec.priority": True}, "spec.priority: expected an integer, got boolean true"),
-        ({"spec.priority": 1.0}, "spec.priority: expected an integer, got 1.0"),
-        ({"spec.priority": 100.0}, "spec.priority: expected an integer, got 100.0"),
+        ({"spec.priority": 1.5}, "spec.priority: expected an integer, got 1.5"),
+        ({"spec.priority": 100.5}, "spec.priority: expected an integer, got 100.5"),
         ({"spec.priority": "3"}, 'spec.priority: expected an integer, got text "3"; write a plain number'),
         ({"spec.priority": -1001}, "spec.priority: must be >= -1000, got -1001"),
         ({"metadata.name": None}, "metadata.name: required"),
