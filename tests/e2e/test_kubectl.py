@@ -387,3 +387,9 @@ def test_the_kubeconfig_is_private_to_its_server(kubectl, tmp_path):
     (tmp_path / "kubeconfig").write_text(text.replace(token, "x" * len(token)))
     ran = kubectl("--kubeconfig", str(tmp_path / "kubeconfig"), "get", "bundles")
     assert (ran.code, "provide credentials" in ran.err or "logged in" in ran.err) == (1, True)
+
+
+def test_a_short_manifest_passes_validation_and_its_fields_are_described(kubectl: Kubectl) -> None:
+    short = {**a_bundle("short"), "spec": {"jobs": [{"jobName": "web", "count": 2.0, "command": ["sleep", "1"]}]}}
+    assert "created" in kubectl.apply(short, "--validate=true", "--dry-run=server")
+    assert kubectl.ok("explain", "bundle.spec.update").count("How a change is rolled out.") == 1

@@ -18,7 +18,7 @@ from rmctl.api.http.openapi.schemas import (
     unknown_schemas,
 )
 from rmctl.api.http.resources.patches import MEDIA
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document, canonical, without
 from rmctl.resources.kind import Kind, Shape
 from rmctl.resources.registry import BUILT_IN, all_kinds
 
@@ -73,11 +73,15 @@ def _document(kinds: tuple[Kind, ...], shapes: tuple[Shape, ...]) -> Document:
 
 
 def _schemas(kind: Kind) -> Document:
-    """The schemas of a built-in kind."""
+    """The schemas of a built-in kind.
+
+    Nested models lose their own description, which kubectl would print after the similar one of their field.
+    """
     found: Document = {PREFIX + kind.name: manifest_schema(kind.name, (kind.spec.__doc__ or "").strip())}
     for part, model in (("spec", kind.spec), ("status", kind.status)):
         schema = model.model_json_schema(by_alias=True, ref_template=REFERENCE, mode="validation")
-        found |= {PREFIX + name: to_openapi_3(inner) for name, inner in schema.pop("$defs", {}).items()}
+        nested = schema.pop("$defs", {})
+        found |= {PREFIX + name: to_openapi_3(without(inner, "description")) for name, inner in nested.items()}
         found[f"{PREFIX}{kind.name}.{part}"] = to_openapi_3(schema)
     return found
 

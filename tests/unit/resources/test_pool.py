@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -9,6 +10,7 @@ import pytest
 
 from rmctl.controllers.placement_requests import PLAIN, policy_of
 from rmctl.placement import Amounts, FleetView, PoolPolicy, Provision, Unschedulable, plan
+from rmctl.placement.explain.explanation import no_machines
 from rmctl.resources.kinds.pool import MigrationDeadlines, PoolSpec
 from rmctl.resources.validation import FieldError, Invalid, parse
 from tests.support.builders import a_pool
@@ -259,3 +261,8 @@ def test_a_tier_without_a_machine_launches_nothing_and_leaves_it_to_the_next() -
     answer = plan(a_request(ask=3), FleetView(), policy).answer
     assert isinstance(answer, Provision)
     assert (answer.tier, policy.tiers[0].closed) == ("later", "machine.image is not set")
+
+
+def test_a_waiting_job_is_told_why_a_tier_without_a_machine_does_not_help() -> None:
+    reason = no_machines(a_request(ask=3), FleetView(), launching(a_tier(machine=None)))
+    assert re.fullmatch(r".*\bcloud\b.*machine\.image is not set", reason)
