@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ changes = st.sampled_from(
 
 @settings(max_examples=200, deadline=None)
 @given(moves=moves, change=changes, strategy=st.sampled_from(["backupFirst", "allAtOnce"]))
+@pytest.mark.slow
 def test_a_bundle_writes_until_its_jobs_are_as_they_should_be_and_no_more(
     moves: list[tuple[str, int, bool]], change: dict[str, Any], strategy: str
 ) -> None:

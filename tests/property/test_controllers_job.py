@@ -294,6 +294,7 @@ def test_whatever_happens_the_laws_hold_and_passes_come_to_rest(
 
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32), events=plays)
+@pytest.mark.slow
 def test_once_all_is_well_the_job_runs_or_says_why_it_never_will(
     seed: int, events: list[Callable[[World], None]]
 ) -> None:
@@ -316,6 +317,7 @@ def test_once_all_is_well_the_job_runs_or_says_why_it_never_will(
     assert status.phase == "running" or status.phase in resting or broken, f"{status.phase}: {ready}"
 
 
+@pytest.mark.slow
 def test_the_plays_reach_every_state() -> None:
     """A law over states that never come is no law."""
     seen: set[str] = set()

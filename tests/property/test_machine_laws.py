@@ -28,6 +28,7 @@ ODDS = Odds(lost=0.4, throttled=0.1, late_seconds=150.0, lag_seconds=100.0)
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
 def test_machines_and_records_agree_in_the_end(seed: int, tmp_path: Path) -> None:
     """While zones run out of machines, effects are cancelled, and the server forgets."""
     random = Random(seed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ FATES = {
 
 @settings(max_examples=share(90), deadline=None)
 @given(st.integers(0, 1 << 32), st.integers(2, 5), st.booleans())
+@pytest.mark.slow
 def test_a_roll_out_never_has_fewer_than_all_but_one_ready(seed: int, count: int, backup: bool) -> None:
     source = Random(seed)
     on = BundleStage.of(a_job_entry(count=count), **({"resiliencePolicy": {}} if backup else {})).up()

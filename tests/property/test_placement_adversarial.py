@@ -31,6 +31,7 @@ def read_plainly(asked, full, world):
 @pytest.mark.req("F152", "P51", "P65", "P111", "P131")
 @settings(max_examples=share(700), deadline=None)
 @given(adversaries)
+@pytest.mark.slow
 def test_nobody_is_misled(source):
     """Answer, first ten and every count, as nodes and claims come and go."""
     world = source.pool()

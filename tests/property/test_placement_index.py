@@ -29,6 +29,7 @@ def answers(found):
 @settings(max_examples=share(1500), deadline=None)
 @given(sources)
 @example(Source(128_093_521_654))
+@pytest.mark.slow
 def test_the_quick_plan_is_the_full_plan(source):
     """One view, many writes and many requests: every answer, and every count of a no.
 
@@ -71,6 +72,7 @@ def test_a_draw_falls_on_the_same_node(source):
 
 @settings(max_examples=200, deadline=None)
 @given(sources)
+@pytest.mark.slow
 def test_an_index_that_must_forget_stays_exact(source):
     """Its limits are reached at once: few indexes and orders are kept, and every port gets an index."""
     with (

@@ -24,6 +24,7 @@ PROMISED = {
 
 
 @pytest.mark.parametrize("name", CHEAP)
+@pytest.mark.slow
 def test_the_simulation_finds_the_defect(name: str) -> None:
     found, told = verdict(DEFECTS[name], budget=20)
     assert found, told

@@ -36,11 +36,18 @@ def kept() -> Iterator[tuple[str, int]]:
             yield words[0], int(words[1])
 
 
-@pytest.mark.parametrize(("profile", "seed"), [*kept(), *((name, 1 + n) for name in PROFILES for n in range(EACH))])
+@pytest.mark.parametrize(
+    ("profile", "seed"),
+    [
+        *((name, 1 + n) for name in PROFILES for n in range(EACH)),
+        *(pytest.param(*regression, marks=pytest.mark.slow) for regression in kept()),
+    ],
+)
 def test_what_is_promised_holds(profile: str, seed: int) -> None:
     World(seed, profile).run()
 
 
+@pytest.mark.slow
 def test_a_seed_plays_the_same_run_whatever_the_hashes_of_the_process() -> None:
     digests = set()
     for hashes in ("1", "2"):
@@ -59,6 +66,7 @@ def test_a_seed_plays_the_same_run_twice_in_one_process() -> None:
     assert len(digests) == 1
 
 
+@pytest.mark.slow
 def test_every_kind_with_a_controller_is_touched_by_the_workload() -> None:
     left = {controller.kind for controller in CONTROLLERS}
     for seed, profile in (

@@ -6,6 +6,8 @@ import json
 import sys
 from typing import TYPE_CHECKING
 
+import pytest
+
 if TYPE_CHECKING:
     from tests.compatibility.conftest import Workplace
 
@@ -17,6 +19,7 @@ spec: {replicas: 1}
 """
 
 
+@pytest.mark.slow
 def test_a_site_is_deployed_operated_and_deleted(workplace: Workplace) -> None:
     """One test, since most of its time is the start of the server."""
     workplace.run(sys.executable, "deploy.py", "site.yaml", "site", expect=4)  # no server answers

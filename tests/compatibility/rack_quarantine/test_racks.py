@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
+import pytest
+
 if TYPE_CHECKING:
     from tests.compatibility.conftest import Workplace
 
 
+@pytest.mark.slow
 def test_the_plugin_keeps_a_rack_free_and_prefers_a_row(workplace: Workplace) -> None:
     workplace.start("rmctl", "server", "--config", "server.toml")
     workplace.join("quarantined", "--label", "rack=r13", address="127.0.0.11")

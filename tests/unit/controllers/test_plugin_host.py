@@ -129,6 +129,7 @@ p = Plugin(
     ["time.sleep(1e6)", "sum(range(10**12))", "re.match('(a+)+$', 'a' * 60 + 'b')", "exec('while True: pass')"],
     ids=["sleep", "sum", "regex", "loop"],
 )
+@pytest.mark.slow
 def test_a_rule_that_does_not_come_back_costs_its_nodes_and_no_others(house, body):
     """Each rule before it speaks for itself, and each other one too once there is a new child."""
     asked = house(

@@ -110,6 +110,7 @@ def names(store: Store) -> list[str]:
 
 
 @pytest.mark.req("S18", "B114")
+@pytest.mark.slow
 def test_an_upgrade_killed_in_its_migration_completes_and_the_older_program_then_refuses(
     data: Path, newer: Path, clock: Clocked
 ) -> None:
@@ -149,6 +150,7 @@ def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes
     newer_again.close()
 
 
+@pytest.mark.slow
 def test_the_backup_of_a_migration_can_be_restored(data: Path, newer: Path, clock: Clocked, tmp_path: Path) -> None:
     run(OPEN, data, newer)
     (copy,) = copies(data)

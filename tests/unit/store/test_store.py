@@ -166,6 +166,7 @@ def test_library_versions_with_the_wal_reset_bug_cause_a_warning() -> None:
     assert warned == [True, True, False, False, True, False, True, False]
 
 
+@pytest.mark.slow
 def test_two_processes_of_read_modify_write_lose_nothing(tmp_path: Path) -> None:
     """The driver's default mode loses most of these, silently."""
     import multiprocessing

@@ -47,6 +47,7 @@ def test_a_strategic_patch_merges_the_lists_whose_key_the_kind_declares():
     assert merge_keys(BY_NAME["bundle"]) == {("spec", "jobs"): "jobName", ("status", "conditions"): "type"}
 
 
+@pytest.mark.slow
 def test_a_json_patch_cannot_grow_a_document_without_limit():
     """Copying a list into itself doubles it each time."""
     patch = [{"op": "copy", "from": "/spec", "path": f"/spec/{n}"} for n in range(30)]
