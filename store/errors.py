@@ -138,6 +138,13 @@ class OutOfStep(Failed):
     """This server cannot follow the commits of the others any more, and has to start again."""
 
 
+class OutcomeUnknown(StoreError):
+    """The caller has stopped waiting for a write that the database has neither confirmed nor refused."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"{cause}; the write may have been stored, so check before you repeat it")
+
+
 class StreamMoved(StoreError):
     def __init__(self, node: str) -> None:
         super().__init__(f"{node} has a newer connection, or its server was taken for lost: connect again")

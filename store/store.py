@@ -65,6 +65,16 @@ class Store:
         """Where the state is, for people."""
         return "memory" if self.folder is None else str(self.folder / DATABASE)
 
+    @property
+    def write_problem(self) -> str:
+        """Why this server cannot write to its shared database; empty if it can, or has a database of its own."""
+        return ""
+
+    @property
+    def writes_suspended(self) -> bool:
+        """The shared database has missed a deadline. A write that has not returned waits until it responds again."""
+        return False
+
     @classmethod
     def open(
         cls,

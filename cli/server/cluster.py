@@ -18,7 +18,7 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.version import VERSION
 from rmctl.store.cluster.clock import DatabaseClock
-from rmctl.store.cluster.postgres.store import PostgresStore
+from rmctl.store.cluster.postgres.store import Limits, PostgresStore
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.cluster.servers import Server
 from rmctl.store.errors import OutOfStep
@@ -45,7 +45,9 @@ class Cluster:
         self._stop = stop
         self.failure: OutOfStep | None = None
         self.environment = DatabaseTime()
-        self.store = PostgresStore.connect(settings.store, folder, self.environment, self.environment.clock)
+        limits = Limits(settings.store_timeout_seconds, settings.store_connections)
+        clock = self.environment.clock
+        self.store = PostgresStore.connect(settings.store, folder, self.environment, clock, limits=limits)
         self.store.on_out_of_step = self._fail
         self.secrets = SealedSecrets(self.store, folder / "secrets", self.environment.token)
         self.store.write(self.secrets.join)

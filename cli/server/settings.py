@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
+import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
@@ -25,6 +27,7 @@ from rmctl.resources.validation import FieldError, Invalid, parse
 ENABLE = "add experimental.nodeServices = true at the top of the settings"
 PREFIX = "RM_SERVER_"
 CADENCE = "CADENCE"
+HOST_NAME = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)(\.(?!-)[a-z0-9-]{1,63}(?<!-))*", re.IGNORECASE | re.ASCII)
 MOVE_PHASES = "preparing|startingTarget|awaitingTarget|cutover|stoppingSource|done|aborted|lost"
 KILL_AT = (
     rf"^((after-(placement|intent|apply|receipt)|before-apply|in-schema-migration|move-({MOVE_PHASES}))"
@@ -144,17 +147,33 @@ class Workflows(Frozen):
     """Concurrent runs."""
 
 
+def _check_public_name(name: str) -> str:
+    """IP addresses in their usual form, as browsers send them."""
+    try:
+        return str(ipaddress.ip_address(name))
+    except ValueError:
+        if HOST_NAME.fullmatch(name):
+            return name
+    raise ValueError(f'"{name}" is not a host name or an IP address; give it without scheme, port or wildcard')
+
+
 class ServerSettings(Frozen):
     """`http` and `agents` are additional addresses for clients and for agents, as HOST:PORT."""
 
     data: Text
     store: Annotated[Text, Field(repr=False)] = ""
     """The URL of a database on PostgreSQL; empty for SQLite in the data folder."""
+    store_timeout_seconds: Annotated[Number, Field(ge=1, le=3600)] = 10
+    """The deadline of each call to PostgreSQL."""
+    store_connections: Annotated[Int, Field(ge=4, le=256)] = 10
+    """The maximum number of connections to PostgreSQL."""
     name: Annotated[Text, Field(max_length=253)] = ""
     """The name of this server among those of a database; by default its host name."""
     peer_address: Text = ""
     """The address of this server for the other servers; by default one of `agents`."""
     http: tuple[Text, ...] = ()
+    public_names: tuple[Annotated[Text, Field(max_length=253), AfterValidator(_check_public_name)], ...] = ()
+    """Further names and addresses at which clients reach this server, such as that of a load balancer."""
     agents: tuple[Text, ...] = ()
     agent_address: Text = ""
     """The address of this server for the agents of new machines; by default the first of `agents`."""
@@ -248,7 +267,7 @@ def _variables(variables: Mapping[str, str]) -> dict[str, Any]:
         key, cadence = known.get(word), cadences.get(word.removeprefix(f"{CADENCE}_"))
         if word.startswith(f"{CADENCE}_") and cadence is not None:
             found.setdefault("cadence", {})[cadence] = _number(text)
-        elif key in ("http", "agents"):
+        elif key in ("http", "agents", "publicNames"):
             found[key] = text.split(",")
         elif key is not None and word != CADENCE:
             found[key] = text if key == "name" else _number(text)

@@ -82,8 +82,8 @@ class Outcomes:
         except (Failed, TransactionLost):
             raise
         except Exception as error:  # an error in a controller delays its own key, and never stops the server
-            if isinstance(failed := translate_error(error), Failed) and not tx.is_open:
-                raise TransactionLost from failed
+            if not tx.is_open:  # whatever the error is, the controller is not to blame
+                raise TransactionLost from translate_error(error)
             outcome = "failed"
             about["reason"] = str(error) if isinstance(error, ExpectedFailure) else type(error).__name__
             if not isinstance(error, ExpectedFailure):
@@ -112,8 +112,9 @@ class Outcomes:
             about["reason"] = str(conflict)
             outcome = yield from self._stored(partial(self._rerun, claim=claim, conflict=conflict), "conflict")
         except Exception as error:  # an error in a controller delays its own key, and never stops the server
-            about["reason"] = str(error) if isinstance(error, ExpectedFailure) else type(error).__name__
-            if not isinstance(error, ExpectedFailure):
+            expected = isinstance(error, ExpectedFailure | Failed)
+            about["reason"] = str(error) if expected else type(error).__name__
+            if not expected:
                 log.exception("pass failed", kind=claim.ref.kind, name=claim.ref.name)
             outcome = yield from self._stored(partial(self._fail, claim=claim, error=error), "failed")
         self._log(claim, outcome, began, about)

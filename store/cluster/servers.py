@@ -59,6 +59,10 @@ def leads(tx: Tx) -> bool:
     return not tx.server or [server.id for server in list_live(tx)[:1]] == [tx.server]
 
 
+def has_own_lease_expired(tx: Tx) -> bool:
+    return any(server.id == tx.server and server.is_overdue(tx.now) for server in list_all(tx))
+
+
 def renew(tx: Tx, server: Server, position: int) -> None:
     """Take a lease, or extend it."""
     tx.write(_renew, asdict(server) | {"renewed_at": tx.now, "position": position, "lost_at": None})

@@ -8,12 +8,13 @@ from pathlib import Path
 
 from sqlalchemy import Engine
 
-from rmctl.store import changes, queue
+from rmctl.store import queue
+from rmctl.store.cluster.health import Health
 from rmctl.store.cluster.writer import SharedConnection, SharedWriter
 from rmctl.store.db.lock import FolderLock
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import OutOfStep, Refused, StoreError
+from rmctl.store.errors import OutOfStep, StoreError
 from rmctl.store.store import Store
 
 POLL_SECONDS = 1.0
@@ -27,8 +28,15 @@ class SharedStore(Store):
     writer: SharedWriter
 
     def __init__(
-        self, engine: Engine, environment: Environment, *, folder: Path | None = None, lock: FolderLock | None = None
+        self,
+        engine: Engine,
+        environment: Environment,
+        *,
+        folder: Path | None = None,
+        lock: FolderLock | None = None,
+        health: Health | None = None,
     ) -> None:
+        self.health = health or Health()
         self.server = f"{environment.random().getrandbits(64):016x}"
         self.on_out_of_step: Callable[[OutOfStep], None] = lambda _error: None
         """Called if this server can never write again."""
@@ -42,18 +50,20 @@ class SharedStore(Store):
 
     def _open_writer(self) -> tuple[SharedConnection, SharedWriter]:
         connection = self._connect()
-        return connection, SharedWriter(self._environment, connection, self._listeners, queue.write_wakes)
+        try:
+            writer = SharedWriter(self._environment, connection, self._listeners, queue.write_wakes, self.health)
+        except BaseException:
+            connection.close()
+            raise
+        return connection, writer
 
-    def refuse_lost_revisions(self, seen: int) -> None:
-        """Raises Refused if the database ends before a revision that this server has seen in an earlier run."""
-        with self.read() as tx:
-            newest = changes.head(tx)
-        if newest < seen:
-            raise Refused(
-                f"{self.address} has lost its newest changes: it ends at revision {newest}, but revision {seen} was "
-                "stored. Use the database that has them, or restore a backup. To continue without them: "
-                "`rmctl backup FILE --store URL`, then `rmctl restore FILE --store URL --replace`"
-            )
+    @property
+    def write_problem(self) -> str:
+        return self.health.problem
+
+    @property
+    def writes_suspended(self) -> bool:
+        return self.health.writes_suspended
 
     def start(self) -> None:
         super().start()
@@ -71,7 +81,11 @@ class SharedStore(Store):
             self._news.wait(POLL_SECONDS)
             self._news.clear()
             try:
-                if not self._closing.is_set() and self.writer.catch_up():
+                if self._closing.is_set():
+                    return
+                if self.health.writes_suspended:
+                    self.writer.probe()
+                if self.writer.catch_up():
                     self.write(lambda _tx: None)
             except OutOfStep as error:
                 self.on_out_of_step(error)

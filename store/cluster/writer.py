@@ -8,20 +8,25 @@
 # 3. It appends its own notes to the log of commits. COMMIT frees the lock without waiting for the disk.
 # 4. The flush makes this commit and all before it durable. Only then do listeners and callers hear of any of them.
 #
-# If the connection is lost during 3 or 4, the log of commits says later whether the transaction was stored.
+# If the connection is lost during 3 or 4, the log of commits says later whether the transaction was stored. Its
+# callers wait for that answer however long it takes: an error would tell them that nothing is stored.
+#
+# Once a call has missed its deadline, all other writes fail without being attempted, until `probe` succeeds.
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import Any
 
 from rmctl.store.cluster import commits, note_texts
 from rmctl.store.cluster.commits import Position
+from rmctl.store.cluster.health import Health
 from rmctl.store.db.kept import Kept
-from rmctl.store.db.transaction import PinnedConnection, Tx
-from rmctl.store.db.writer import Listener, Writer
+from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
+from rmctl.store.db.writer import Batch, Listener, Request, Writer
 from rmctl.store.environment import Environment
-from rmctl.store.errors import OutOfStep, StoreError, TransactionLost
+from rmctl.store.errors import Failed, OutOfStep, StoreError, TransactionLost
 
 BEHIND_SECONDS = 2.0
 """After so long without a transaction, a server catches up before it takes the lock: that may take a while."""
@@ -53,8 +58,10 @@ class SharedWriter(Writer):
         connection: SharedConnection,
         listeners: list[Listener],
         before_commit: Callable[[Tx], None],
+        health: Health,
     ) -> None:
         super().__init__(environment, connection, listeners, before_commit)
+        self._health = health
         connection.begin(writing=True)
         tx = self._transaction()
         self.published = commits.position(tx, commits.head(tx))
@@ -67,19 +74,61 @@ class SharedWriter(Writer):
         """The notes between both."""
         self._begun_at = environment.monotonic()
 
+    def write_all(self, functions: Sequence[Callable[[Tx], Any]]) -> list[Request]:
+        if self._health.writes_suspended and not self._stopping:
+            requests = [Request(fn) for fn in functions]
+            if self._refuse(requests):
+                return requests
+        return super().write_all(functions)
+
+    def _commit(self, requests: list[Request]) -> None:
+        if not self._refuse(requests):
+            super()._commit(requests)
+
+    def _refuse(self, requests: Sequence[Request]) -> bool:
+        """Fail the requests if writes are suspended. Returns whether they are."""
+        refusal = self._health.refusal()
+        if refusal is None:
+            return False
+        self.failed_at = self._environment.monotonic()
+        for request in requests:
+            request.error = Failed(str(refusal))
+        return True
+
+    def probe(self) -> None:
+        """Resume writes if the database grants the lock and confirms a commit. Raises Failed."""
+        try:
+            with self._exclusively():
+                self._connection.begin(writing=True)
+                self._read_foreign()
+                self._connection.rollback()
+                self._connection.flush()
+                self._publish_foreign()
+                self.failed_at = self._environment.monotonic()
+                self._health.resume()
+        except Failed as failed:
+            self._health.update_cause(failed)
+            raise
+
     @contextmanager
     def snapshot(self) -> Iterator[Tx]:
         """Catch up with the other servers without the lock, and show the state that followers have then.
 
         Raises Failed.
         """
+        with self._exclusively():
+            self._connection.begin(writing=False)
+            self._read_foreign()
+            yield Tx(self._connection, self._environment.now(), writable=False)
+            self._roll_back()
+
+    @contextmanager
+    def _exclusively(self) -> Iterator[None]:
+        """Use the writer's connection between two writes. Raises Failed."""
         with self.publishing:
             try:
                 with self._rolled_back_on_error():
-                    self._connection.begin(writing=False)
-                    self._read_foreign()
-                    yield Tx(self._connection, self._environment.now(), writable=False)
-                    self._roll_back()
+                    yield
             except TransactionLost as lost:
                 self._note_failure(lost)
                 raise (lost.__cause__ or lost) from None
@@ -89,7 +138,14 @@ class SharedWriter(Writer):
         with self.snapshot():
             return any(hook.applies(()) for hook in self._hooks)
 
+    def _note_failure(self, lost: TransactionLost) -> None:
+        super()._note_failure(lost)
+        if isinstance(lost.__cause__, Failed):
+            self._health.record_failure(lost.__cause__)
+
     def _begin(self) -> None:
+        if refusal := self._health.refusal():
+            raise TransactionLost from refusal
         if self._followed or self._environment.monotonic() - self._begun_at > BEHIND_SECONDS:
             self._connection.begin(writing=False)
             self._read_foreign()
@@ -132,22 +188,37 @@ class SharedWriter(Writer):
                 self._forget_foreign()
                 raise
         self._read = own
+        self._health.record_success()
         self._publish_foreign()
 
     def _was_stored(self, own: Position) -> bool:
         """Ask until the database answers. The lock is free only once the lost transaction has ended."""
+        deadline = self._environment.monotonic() + self._health.timeout_seconds
         while True:
             self._connection.rollback()
-            with suppress(*self._connection.errors):
+            self._refuse_waiting()
+            try:
                 self._connection.begin(writing=True)
                 stored = commits.position(self._transaction(), own.number) == own
                 self._connection.rollback()
                 self._connection.flush()
+            except self._connection.errors as error:
+                self.failed_at = self._environment.monotonic()
+                report = self._health.suspend if self.failed_at > deadline else self._health.record_failure
+                report(translate_error(error))
+            else:
                 return stored
-            self.failed_at = self._environment.monotonic()
             if self._stopping:
                 raise TransactionLost from StoreError("the database was lost during a write, which it may have stored")
             self._environment.signal().wait(RECONNECT_SECONDS)
+
+    def _refuse_waiting(self) -> None:
+        """While writes are suspended, answer the callers that are queued behind the current transaction."""
+        with self._lock:
+            batch = self._open
+            if batch.done is not None and self._refuse(batch.requests):
+                self._open = Batch()
+                batch.done.set()
 
     def _roll_back(self) -> None:
         """Followers that have seen undone writes are reloaded by the next transaction or snapshot."""

@@ -24,8 +24,8 @@ Parameters = dict[str, Any] | Sequence[Mapping[str, Any]] | None
 DISK_FULL = "53100"
 UNAVAILABLE = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 """Codes and classes of PostgreSQL's errors after which the same transaction may succeed."""
-WITHOUT_CONNECTION = ("OperationalError", "ConnectionTimeout")
-"""Errors of its driver, which have no code."""
+WITHOUT_CONNECTION = "OperationalError"
+"""The base class of the errors that its driver raises itself, which have no code."""
 
 
 class PinnedConnection:
@@ -263,7 +263,11 @@ def translate_error(error: BaseException) -> BaseException:
         found = Full() if "full" in str(cause) else Failed(str(cause))
     elif state == DISK_FULL:
         found = Full()
-    elif state.startswith(UNAVAILABLE) if state else type(cause).__name__ in WITHOUT_CONNECTION:
+    elif (
+        state.startswith(UNAVAILABLE)
+        if state
+        else WITHOUT_CONNECTION in (base.__name__ for base in type(cause).__mro__)
+    ):
         found = Failed(f"the database is not available: {describe_error(error)}")
     else:
         return error

@@ -21,12 +21,14 @@ import psycopg
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import open_engine
-from rmctl.store.cluster.postgres.store import PostgresStore
+from rmctl.store.cluster.postgres.store import Limits, PostgresStore
 from rmctl.store.db.schema import Schema
 from rmctl.store.environment import Environment
+from tests.support.waiting import until
 
 USER = "nobody" if os.geteuid() == 0 else None
 """PostgreSQL refuses to run as root."""
+DEFAULT_LIMITS = Limits()
 
 
 def programs() -> Path:
@@ -38,15 +40,20 @@ def programs() -> Path:
 class Postgres:
     """`settings` are lines of its configuration. Its locale orders texts differently from SQLite."""
 
-    def __init__(self, *settings: str) -> None:
+    def __init__(self, *settings: str, replica_of: Postgres | None = None) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="rmctl-pg-"))
         self._numbers = itertools.count()
         if USER:
             shutil.chown(self.folder, USER)
-        locale = ("--locale=C", "--locale-provider=icu", "--icu-locale=en")
-        self._run("initdb", "-U", "rmctl", "-A", "trust", "-E", "UTF8", "--no-sync", *locale)
+        if replica_of is None:
+            locale = ("--locale=C", "--locale-provider=icu", "--icu-locale=en")
+            self._run("initdb", "-U", "rmctl", "-A", "trust", "-E", "UTF8", "--no-sync", *locale)
+        else:
+            source = ("-h", str(replica_of.folder), "-U", "rmctl")
+            self._run("pg_basebackup", *source, "--write-recovery-conf", "--checkpoint=fast", "--no-sync")
         with (self.folder / "data" / "postgresql.conf").open("a") as file:
-            file.write("\n".join(("listen_addresses = ''", f"unix_socket_directories = '{self.folder}'", *settings)))
+            lines = ("", "listen_addresses = ''", f"unix_socket_directories = '{self.folder}'", *settings)
+            file.write("\n".join(lines))
         self.start()
 
     def _run(self, program: str, *words: str) -> None:
@@ -60,6 +67,14 @@ class Postgres:
     def crash(self) -> None:
         """Stop at once: commits that are not flushed are lost."""
         self._run("pg_ctl", "stop", "-m", "immediate")
+
+    def promote(self) -> None:
+        self._run("pg_ctl", "promote")
+
+    def configure(self, name: str, value: str) -> None:
+        query(self.url(), f"ALTER SYSTEM SET {name} = '{value}'")
+        self._run("pg_ctl", "reload")
+        until(lambda: query(self.url(), f"SHOW {name}") == [(value,)])
 
     def close(self) -> None:
         if (self.folder / "data" / "postmaster.pid").exists():
@@ -129,9 +144,13 @@ def url_of(folder: Path) -> str:
     return shared().create()
 
 
-def open_store(url: str, folder: Path, environment: Environment, migrations: Path | None = None) -> PostgresStore:
+def open_store(
+    url: str, folder: Path, environment: Environment, migrations: Path | None = None, limits: Limits = DEFAULT_LIMITS
+) -> PostgresStore:
     """The store goes by the clock of the environment, not by that of the database."""
-    return PostgresStore.connect(url, folder, environment, DatabaseClock(time.monotonic, 0.0), migrations)
+    return PostgresStore.connect(
+        url, folder, environment, DatabaseClock(time.monotonic, 0.0), migrations, limits=limits
+    )
 
 
 if __name__ == "__main__":  # for the pages: prints the URL of a database that lasts as long as the process PID

@@ -24,8 +24,10 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import Shape
 from rmctl.store import changes, pauses, queue
+from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import Failed
+from rmctl.store.errors import Failed, OutcomeUnknown
+from rmctl.store.store import Store
 
 
 class ServerRoutes:
@@ -70,15 +72,15 @@ class ServerRoutes:
     async def show_health(self, _request: Request) -> Response:
         return PlainTextResponse("ok")
 
-    async def show_readiness(self, _request: Request) -> Response:
-        """A server that cannot reach its shared database is not ready."""
-        ready = self._services.ready()
-        if ready and self._services.store.server:
-            try:
-                await self._threads.read(changes.head)
-            except Failed:
-                ready = False
-        return PlainTextResponse("ok") if ready else PlainTextResponse("not ready", 503)
+    async def show_readiness(self, request: Request) -> Response:
+        """The cause names the hosts of the database, so a caller without credentials does not get it."""
+        if not self._services.ready():
+            return PlainTextResponse("not ready", 503)
+        problem = await find_write_problem(self._services.store, self._threads)
+        if not problem:
+            return PlainTextResponse("ok")
+        cause = problem if request.state.caller else "this server cannot write to its database"
+        return PlainTextResponse(f"not ready: {cause}", 503)
 
     async def list_members(self, _request: Request) -> Response:
         items = await self._threads.read(lambda tx: member_documents(tx, self._services.server))
@@ -99,6 +101,9 @@ class ServerRoutes:
             stored = await self._threads.read(read)
         except Failed as failed:
             stored = {"ready": False, "problem": str(failed)}
+        else:
+            if problem := await find_write_problem(self._services.store, self._threads):
+                stored |= {"ready": False, "problem": problem}
         return messages.json_response(
             {
                 "kind": "Server",
@@ -132,12 +137,23 @@ class ServerRoutes:
         caller = messages.caller(request)
         try:
             await self._threads.write(lambda tx: audit.record_server_action(tx, "stopped the server", by=caller.name))
-        except Failed as failed:
+        except (Failed, OutcomeUnknown) as failed:
             audit.log.error("writing to the audit log failed", error=str(failed), by=caller.name, verb="stop")
         self._services.stop()
         return messages.json_response(
             {"kind": "Status", "apiVersion": "v1", "status": "Success", "message": "stopping"}, 202
         )
+
+
+async def find_write_problem(store: Store, threads: Threads) -> str:
+    """Why this server cannot write to its shared database; empty if it can. An expired lease proves that it cannot."""
+    if not store.server or store.write_problem:
+        return store.write_problem
+    try:
+        expired = await threads.read(servers.has_own_lease_expired)
+    except Failed as failed:
+        return str(failed)
+    return f"this server has not renewed its lease for {servers.LEASE_SECONDS:g} s" if expired else ""
 
 
 OPENAPI: dict[str, Callable[[tuple[Shape, ...]], Response]] = {

@@ -4,73 +4,110 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import psycopg
-import structlog
-from psycopg.errors import LockNotAvailable
 from sqlalchemy import Engine
 
 from rmctl.store.cluster.clock import DatabaseClock
-from rmctl.store.cluster.postgres.engine import LOCK, SNAPSHOT, WRITE
+from rmctl.store.cluster.commits import Position
+from rmctl.store.cluster.postgres.driver import LOCK, NO_RESPONSE, LockTimedOut, TimedOut, Unavailable
+from rmctl.store.cluster.postgres.engine import SNAPSHOT, WRITE
+from rmctl.store.cluster.postgres.hosts import Hosts, find_head
 from rmctl.store.cluster.writer import SharedConnection
 
-log = structlog.get_logger("rmctl.store")
 CHANNEL = "rmctl"
 STALLED_SECONDS = 5
 """A server that holds the lock and sends nothing for this long loses its transaction, if another one waits."""
 TAKE_LOCK = f"""
-{WRITE}; SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '1s';
+{WRITE}; SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {{milliseconds}};
 SELECT extract(epoch FROM clock_timestamp())::float8 FROM pg_advisory_xact_lock({LOCK})
 """  # noqa: S608 (constants)
-END_STALLED = """
-SELECT pid, pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
-WHERE locktype = 'advisory' AND granted AND (classid::bigint << 32 | objid::bigint) = %s
-AND datname = current_database() AND wait_event_type = 'Client'
-AND state_change < clock_timestamp() - make_interval(secs => %s)
-"""
 FLUSH = "SELECT (SELECT coalesce(max(number), 0) FROM commits), pg_logical_emit_message(true, 'rmctl', '')"
 """A synchronous commit. The log is written in order, so every commit that it sees is durable after it."""
+UNCONFIRMED = "a commit was not confirmed within {seconds:g} s; if there is a synchronous replica, it may be down"
 
 
 class PostgresConnection(SharedConnection):
     """Connects again at the beginning of a transaction if the database has ended the connection."""
 
-    def __init__(self, engine: Engine, clock: DatabaseClock, flushed: Callable[[int], None], server: str) -> None:
-        """`flushed` is called with the number of a commit that is durable."""
+    def __init__(
+        self,
+        engine: Engine,
+        hosts: Hosts,
+        clock: DatabaseClock,
+        server: str,
+        *,
+        flushed: Callable[[int], None],
+        timed_out: Callable[[Unavailable], None] | None = None,
+    ) -> None:
+        """`flushed` is called with the number of a commit that is durable.
+
+        Only the writer's connection has `timed_out`, which is called after a missed deadline.
+        """
         super().__init__(engine.connect(), server)
+        self.driver.on_timeout = timed_out
         self._engine = engine
+        self._hosts = hosts
         self._clock = clock
         self._flushed = flushed
+        self._timed_out = timed_out
         self._writing = False
+        lock_seconds = min(1.0, hosts.timeout_seconds / 2)
+        self._take_lock_sql = TAKE_LOCK.format(milliseconds=round(1000 * lock_seconds))
 
     def begin(self, *, writing: bool) -> None:
         self._writing = writing
         try:
             self._begin()
-        except psycopg.OperationalError:
-            if not self.driver.closed:
+        except psycopg.OperationalError as error:
+            if not self.driver.closed or isinstance(error, TimedOut):
                 raise
-            self.close()
-            super().__init__(self._engine.connect(), self.server)
+            self._reconnect()
             self._begin()
+
+    def begin_verified(self, known: Position) -> int:
+        """Begin a snapshot that contains `known`, on another host if need be. Returns the number of its last commit."""
+        for _ in range(2):
+            self.begin(writing=False)
+            head = find_head(self.driver, known)
+            if head is not None:
+                return head
+            self.close()
+        raise Unavailable("it lacks commits that this server has seen")
+
+    def _reconnect(self) -> None:
+        self.close()
+        if self._timed_out is not None:  # the writer chooses the host, and readers follow
+            self._hosts.reconsider()
+        try:
+            super().__init__(self._engine.connect(), self.server)
+        except self.errors as error:
+            self._report(getattr(error, "orig", error))
+            raise
+        self.driver.on_timeout = self._timed_out
+
+    def _report(self, error: Any) -> None:
+        if self._timed_out is not None and isinstance(error, TimedOut | LockTimedOut):
+            self._timed_out(error)
 
     def _begin(self) -> None:
         if not self._writing:
             self.driver.execute(SNAPSHOT)
             return
-        while True:
-            try:
-                self._clock.adjust(self._take_lock)
-            except LockNotAvailable:
-                self.driver.execute("COMMIT")  # of a failed transaction, which rolls it back
-                for pid, _ in self.driver.execute(END_STALLED, (LOCK, STALLED_SECONDS)):
-                    log.warning("ended the connection of a stalled server that held the write lock", backend=pid)
-            else:
-                return
+        try:
+            self.driver.wait_for_lock(
+                lambda: self._clock.adjust(self._take_lock),
+                seconds=self._hosts.timeout_seconds,
+                stalled_seconds=STALLED_SECONDS,
+            )
+        except LockTimedOut as error:
+            self._report(error)
+            raise
 
     def _take_lock(self) -> float:
         """Returns the time of the database."""
-        cursor = self.driver.execute(TAKE_LOCK)
+        cursor = self.driver.execute(self._take_lock_sql)
         while cursor.nextset():
             pass
         return float(cursor.fetchone()[0])
@@ -90,7 +127,11 @@ class PostgresConnection(SharedConnection):
         self.driver.execute("SELECT pg_notify(%s, %s)", (CHANNEL, self.server))
 
     def flush(self) -> None:
-        self._flushed(self.driver.execute(FLUSH).fetchone()[0])
+        self.driver.timeout_message = UNCONFIRMED
+        try:
+            self._flushed(self.driver.execute(FLUSH).fetchone()[0])
+        finally:
+            self.driver.timeout_message = NO_RESPONSE
 
     def close(self) -> None:
         if not self.connection.closed:

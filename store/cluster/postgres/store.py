@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from threading import Lock
 
 import psycopg
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 
-from rmctl.store.cluster import commits
+from rmctl.store import changes
 from rmctl.store.cluster.clock import DatabaseClock
+from rmctl.store.cluster.health import TIMEOUT_SECONDS, Health
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.connection import CHANNEL, PostgresConnection
-from rmctl.store.cluster.postgres.engine import connect, describe, open_engine
+from rmctl.store.cluster.postgres.driver import LockTimedOut, Unavailable
+from rmctl.store.cluster.postgres.engine import engine_for
+from rmctl.store.cluster.postgres.hosts import Hosts
+from rmctl.store.cluster.postgres.pool import Pool
+from rmctl.store.cluster.postgres.url import describe
 from rmctl.store.cluster.store import POLL_SECONDS, SharedStore
 from rmctl.store.db.engine import DATABASE
 from rmctl.store.db.lock import FolderLock, lock_folder
@@ -25,27 +31,59 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused
 
 ERRORS = (DBAPIError, psycopg.Error)
-IDLE_READERS = 8
-"""So many connections are kept open between reads."""
+RESERVED_CONNECTIONS = 3
+"""One each to write, to listen for the commits of other servers, and to flush them for readers."""
+
+
+@dataclass(frozen=True)
+class Limits:
+    timeout_seconds: float = TIMEOUT_SECONDS
+    connections: int = 10
+
+
+class OpenSnapshot(threading.local):
+    """The snapshot that the calling thread is reading, and the number of its last commit."""
+
+    connection: PostgresConnection | None = None
+    head = 0
 
 
 class PostgresStore(SharedStore):
     """The data folder has no state, only the sockets and keys of this server."""
 
     def __init__(
-        self, url: str, engine: Engine, environment: Environment, clock: DatabaseClock, lock: FolderLock
+        self,
+        url: str,
+        engine: Engine,
+        environment: Environment,
+        *,
+        hosts: Hosts,
+        clock: DatabaseClock,
+        lock: FolderLock,
+        limits: Limits,
     ) -> None:
         self.url = url
+        self._hosts = hosts
         self._clock = clock
         self._durable = 0
         """The number of a commit that a crash of the database cannot undo."""
-        self._flushing = Lock()
-        self._spare: list[PostgresConnection] = []
-        super().__init__(engine, environment, folder=lock.path.parent, lock=lock)
+        self._open = OpenSnapshot()
+        health = Health(limits.timeout_seconds)
+        self._reading = Pool(self._open_connection, limits.connections - RESERVED_CONNECTIONS, environment, health)
+        self._flushing = Pool(self._open_connection, 1, environment, health)
+        super().__init__(engine, environment, folder=lock.path.parent, lock=lock, health=health)
+        hosts.durable = lambda: self.writer.published
 
     @classmethod
     def connect(
-        cls, url: str, folder: Path, environment: Environment, clock: DatabaseClock, migrations: Path | None = None
+        cls,
+        url: str,
+        folder: Path,
+        environment: Environment,
+        clock: DatabaseClock,
+        migrations: Path | None = None,
+        *,
+        limits: Limits = Limits(),
     ) -> PostgresStore:
         """Open the store, and create it in an empty database. Sets `clock`. Raises Refused."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -57,20 +95,24 @@ class PostgresStore(SharedStore):
                     f"{folder} holds a database of its own: move it to PostgreSQL with `rmctl restore --store`, "
                     "or choose another folder with --data"
                 )
-            engine = open_engine(url)
+            hosts = Hosts(url, limits.timeout_seconds)
+            hosts.store = lock.store
+            engine = engine_for(hosts)
             with engine.begin() as connection:
                 schema.prepare(connection, Schema(migrations))
-                found = ensure_store_id(connection, environment)
+                hosts.store = found = ensure_store_id(connection, environment)
                 if lock.store not in ("", found):
                     raise Refused(
                         f"{describe(url)} does not hold store {lock.store}, which this server used before: "
                         f"check --store, restore a backup, or remove {lock.path} to use it anyway"
                     )
             lock.name_store(found)
-            store = cls(url, engine, environment, clock, lock)
+            store = cls(url, engine, environment, hosts=hosts, clock=clock, lock=lock, limits=limits)
             undo.pop_all()
             undo.callback(store.close)
-            store.refuse_lost_revisions(lock.revision)
+            store._refuse_lost_revisions(lock.revision)
+            with store._flushing.lease():  # opened now, before readers can fill the pool of a pooler
+                pass
             undo.pop_all()
         store.subscribe(store._record_revision)
         store.start()
@@ -80,23 +122,60 @@ class PostgresStore(SharedStore):
     def address(self) -> str:
         return describe(self.url)
 
+    def _refuse_lost_revisions(self, seen: int) -> None:
+        """Raises Refused if the database ends before a revision that this server has seen in an earlier run."""
+        with self.read() as tx:
+            newest = changes.head(tx)
+        if newest >= seen:
+            return
+        if others := ", ".join(self._hosts.unreachable):
+            advice = (
+                f"Only {self._hosts.current} could be checked, and {others} may have them. "
+                "Bring that host back, or remove it from the URL if it is lost for good"
+            )
+        else:
+            advice = (
+                "Use only the host that has them, or restore a backup. To continue without them: "
+                "`rmctl backup FILE --store URL`, then `rmctl restore FILE --store URL --replace`"
+            )
+        raise Refused(
+            f"{self.address} has lost its newest changes: it ends at revision {newest}, "
+            f"but revision {seen} was stored. {advice}"
+        )
+
     def start(self) -> None:
         super().start()
         self._environment.spawn("listener", self._listen)
 
     def _listen(self) -> None:
         """Notifications only save time: the commits of other servers are also read every second."""
-        while not self._closed:
-            with suppress(psycopg.Error), closing(connect(self.url)) as driver:
-                driver.execute(f"LISTEN {CHANNEL}")
-                while not self._closing.is_set():
+        while not self._closing.is_set():
+            with suppress(psycopg.Error), closing(self._hosts.connect()) as driver:
+                driver.timeout_seconds += POLL_SECONDS
+                host = self._hosts.current
+                while not self._closing.is_set() and host == self._hosts.current:
+                    driver.execute(f"LISTEN {CHANNEL}")  # repeated, so that a silent connection times out
                     for notification in driver.notifies(timeout=POLL_SECONDS):
                         if notification.payload != self.server:
                             self.notice_commit()
             self._closing.wait(POLL_SECONDS)
 
     def _connect(self) -> PostgresConnection:
-        return PostgresConnection(self.engine, self._clock, self._note_durable, self.server)
+        return self._open_connection(self._suspend)
+
+    def _open_connection(self, timed_out: Callable[[Unavailable], None] | None = None) -> PostgresConnection:
+        return PostgresConnection(
+            self.engine, self._hosts, self._clock, self.server, flushed=self._note_durable, timed_out=timed_out
+        )
+
+    def _suspend(self, error: Unavailable) -> None:
+        """The writer has timed out. Unless it was waiting for the lock, the other connections are suspect too."""
+        unresponsive = not isinstance(error, LockTimedOut)
+        self.health.suspend(translate_error(error), reads=unresponsive)
+        if unresponsive:
+            self._reading.reset()
+            self._flushing.reset()
+        self._news.set()  # the follower probes the database
 
     def _note_durable(self, number: int) -> None:
         self._durable = max(self._durable, number)
@@ -105,44 +184,46 @@ class PostgresStore(SharedStore):
     def read(self) -> Iterator[Tx]:
         """A commit is visible a moment before it is durable. The snapshot waits for that. Raises Failed."""
         try:
-            with self._reader() as connection:
-                tx = Tx(connection, self._environment.now(), writable=False)
-                self._await_durable(commits.head(tx))
-                yield tx
+            with self._snapshot() as connection:
+                yield Tx(connection, self._environment.now(), writable=False)
         except ERRORS as error:
             translated = translate_error(error)
             if translated is error:
                 raise
             raise translated from error
 
+    @contextmanager
+    def _snapshot(self) -> Iterator[PostgresConnection]:
+        """A read inside another shares its snapshot, unless that is outdated and the pool has a connection to spare."""
+        outer, outer_head = self._open.connection, self._open.head
+        if outer is not None and (outer_head >= self.writer.published.number or self._reading.exhausted):
+            yield outer
+            return
+        with self._reading.lease() as connection:
+            head = connection.begin_verified(self.writer.published)
+            self._await_durable(head)
+            self._open.connection, self._open.head = connection, head
+            try:
+                yield connection
+            finally:
+                self._open.connection, self._open.head = outer, outer_head
+
     def _await_durable(self, number: int) -> None:
         if number <= self._durable:
             return
-        with self._flushing:
+        with self._flushing.lease() as connection:
             if number > self._durable:
-                with self._reader() as connection:
-                    connection.rollback()
-                    connection.flush()
-
-    @contextmanager
-    def _reader(self) -> Iterator[PostgresConnection]:
-        try:
-            connection = self._spare.pop()
-        except IndexError:
-            connection = self._connect()
-        try:
-            connection.begin(writing=False)
-            yield connection
-        finally:
-            connection.rollback()
-            if len(self._spare) < IDLE_READERS and not self._closed:
-                self._spare.append(connection)
-            else:
+                connection.begin_verified(self.writer.published)
+                connection.rollback()
+                connection.flush()
+            if number > self._durable:
                 connection.close()
+                raise Unavailable("it has failed over during a read")
 
     def _disconnect(self) -> None:
-        for connection in (self._writing, *self._spare):
-            connection.close()
+        self._writing.close()
+        self._reading.close()
+        self._flushing.close()
 
 
 @contextmanager

@@ -19,6 +19,10 @@ EXPECTED = "settings.store: expected postgresql://USER@HOST/DATABASE, got "
         ({"store": "password=quince"}, EXPECTED + '"password…"'),
         ({"store": "postgresql:///fleet", "workflows": {"engine": "dbos"}}, 'settings.workflows.engine: "dbos" keeps'),
         ({"peerAddress": "one"}, 'settings.peerAddress: "one" is not HOST:PORT'),
+        ({"publicNames": ["lb.example:443"]}, 'settings.publicNames[0]: "lb.example:443" is not a host name or an IP'),
+        ({"publicNames": ["*.example"]}, 'settings.publicNames[0]: "*.example" is not a host name or an IP'),
+        ({"storeConnections": 3}, "settings.storeConnections: "),
+        ({"storeTimeoutSeconds": 0}, "settings.storeTimeoutSeconds: "),
     ],
 )
 def test_a_bad_setting_is_named_without_its_password(settings: dict, start: str) -> None:

@@ -1,0 +1,168 @@
+"""Chooses among the hosts of a database, and verifies every new connection.
+
+A former primary that restarts after a failover accepts writes again, so `target_session_attrs` cannot tell it from the
+current one. Its timeline can: each promotion starts a higher one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import conninfo_attempts
+from psycopg.errors import ConnectionTimeout, UndefinedTable
+
+from rmctl.store.cluster.commits import Position
+from rmctl.store.cluster.postgres.driver import NO_RESPONSE, SESSION, Driver, TimedOut, Unavailable
+from rmctl.store.cluster.postgres.url import hosts_of, parameters_of
+from rmctl.store.db.transaction import describe_error
+
+Parameters = dict[str, Any]
+BACKEND = "SELECT pg_backend_pid()"
+TIMELINE = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+CONTENT = "SELECT (SELECT value FROM meta WHERE name = 'store'), (SELECT coalesce(max(revision), 0) FROM changes)"
+HISTORY = "SELECT (SELECT coalesce(max(number), 0) FROM commits), (SELECT server FROM commits WHERE number = %s)"
+POOL_FULL = f"{NO_RESPONSE} on a new connection; if it goes through a pooler, the pool may be full"
+POOLER_PROBE_SECONDS = 2
+
+
+class SharedSessions(Unavailable):
+    def __init__(self) -> None:
+        super().__init__(
+            "the connection pooler is in transaction or statement mode, but rmctl needs session mode: "
+            "set pool_mode = session for this database in PgBouncer, or connect to PostgreSQL directly"
+        )
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """An open connection to one host, and what that host holds."""
+
+    parameters: Parameters
+    driver: Driver
+    store: str
+    timeline: int
+    revision: int
+    up_to_date: bool
+    """It has the newest commit that this server knows to be durable."""
+
+
+class Hosts:
+    """Opens the connections of one process. They go to one host for as long as that host passes verification."""
+
+    def __init__(self, url: str, timeout_seconds: float) -> None:
+        self.timeout_seconds = timeout_seconds
+        self.store = ""
+        """The id of the expected store, if it is known."""
+        self.durable: Callable[[], Position] | None = None
+        """The newest commit that the server has acted on. None until the store is open."""
+        self.current = ""
+        """The chosen host, for people."""
+        self.unreachable: tuple[str, ...] = ()
+        """The hosts that could not be compared with it."""
+        self._parameters = parameters_of(url)
+        self._chosen: Parameters | None = None
+        self._timeline = 0
+        self._pooler_checked: set[str] = set()
+
+    def connect(self) -> Driver:
+        """Raises an error of psycopg if no host can be used."""
+        attempts: list[Parameters] = list(conninfo_attempts(self._parameters))
+        attempts.sort(key=lambda parameters: parameters != self._chosen)
+        candidates: list[Candidate] = []
+        errors: dict[str, psycopg.Error] = {}
+        best = None
+        try:
+            for parameters in attempts:
+                try:
+                    candidate = self._inspect(parameters)
+                except psycopg.OperationalError as error:
+                    errors[hosts_of(parameters)] = error
+                    continue
+                candidates.append(candidate)
+                if parameters == self._chosen and candidate.up_to_date and self.store in ("", candidate.store):
+                    best = candidate
+                    break
+            best = best or self._choose(candidates, errors)
+            return best.driver
+        finally:
+            for candidate in candidates:
+                if candidate is not best:
+                    candidate.driver.close()
+
+    def reconsider(self) -> None:
+        """Make the next connection compare all hosts again, since the database may have failed over."""
+        self._chosen = None
+
+    def _choose(self, candidates: list[Candidate], errors: dict[str, psycopg.Error]) -> Candidate:
+        """The latest primary. If that one has lost commits, the writer finds out and stops the server."""
+        if not candidates:
+            raise _combine(errors)
+        best = max(candidates, key=lambda one: (one.store == self.store != "", one.timeline, one.revision))
+        host = hosts_of(best.parameters)
+        if self.durable is not None and best.store != self.store:
+            raise _combine({host: Unavailable(f"it does not hold store {self.store}"), **errors})
+        if not best.up_to_date and best.timeline < self._timeline:
+            raise _combine({host: Unavailable("it is a former primary that lacks the latest commits"), **errors})
+        reached = {hosts_of(candidate.parameters) for candidate in candidates}
+        self.current, self.unreachable = host, tuple(name for name in errors if name not in reached)
+        self._chosen, self._timeline = best.parameters, best.timeline
+        return best
+
+    def _inspect(self, parameters: Parameters) -> Candidate:
+        with ExitStack() as undo:
+            driver = undo.enter_context(closing(Driver.open(parameters, self.timeout_seconds)))
+            driver.timeout_message = POOL_FULL
+            if hosts_of(parameters) not in self._pooler_checked:
+                _refuse_shared_sessions(driver, parameters)
+                self._pooler_checked.add(hosts_of(parameters))
+            driver.execute(SESSION)
+            driver.timeout_message = NO_RESPONSE
+            store, revision, up_to_date = "", 0, True
+            with suppress(UndefinedTable):  # an empty database
+                ((store, revision),) = driver.execute(CONTENT).fetchall()
+                up_to_date = self.durable is None or find_head(driver, self.durable()) is not None
+            candidate = Candidate(parameters, driver, store or "", _timeline(driver), revision, up_to_date)
+            undo.pop_all()
+        return candidate
+
+
+def find_head(driver: Driver, known: Position) -> int | None:
+    """The number of the newest commit; None if the database lacks `known`. Old commits may have been trimmed."""
+    ((head, server),) = driver.execute(HISTORY, (known.number,)).fetchall()
+    return int(head) if head >= known.number and server in (None, known.server) else None
+
+
+def _timeline(driver: Driver) -> int:
+    """0 if the host does not reveal it, as a standby does not. Hosts are then compared by their revision alone."""
+    try:
+        return int(driver.value(TIMELINE), 16)
+    except psycopg.Error:
+        if driver.closed:
+            raise
+        return 0
+
+
+def _refuse_shared_sessions(driver: Driver, parameters: Parameters) -> None:
+    """Raises SharedSessions if a pooler moves this connection between backends, or lends its backend to another."""
+    backend = driver.value(BACKEND)
+    if backend == driver.info.backend_pid:  # a pooler makes up the process id that it reports at login
+        return
+    shared = driver.value(BACKEND) != backend
+    with (
+        suppress(psycopg.OperationalError),  # in session mode the pool may have no second backend
+        closing(Driver.open({**parameters, "connect_timeout": POOLER_PROBE_SECONDS}, POOLER_PROBE_SECONDS)) as other,
+    ):
+        shared = shared or other.value(BACKEND) == backend
+    if shared or driver.value(BACKEND) != backend:
+        raise SharedSessions
+
+
+def _combine(errors: dict[str, psycopg.Error]) -> psycopg.Error:
+    """One error that names each host. It is a timeout if any of them timed out."""
+    slow = any(isinstance(error, TimedOut | ConnectionTimeout) for error in errors.values())
+    message = "; ".join(f"{host or 'the default host'}: {describe_error(error)}" for host, error in errors.items())
+    return TimedOut(message) if slow else Unavailable(message)
