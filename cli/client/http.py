@@ -30,6 +30,12 @@ VERSION_HEADER = "Rmctl-Version"
 MERGE = "application/merge-patch+json"
 APPLY = "application/apply-patch+yaml"
 CONNECT_SECONDS = 2.5
+KEEPALIVE_SECONDS = 10.0
+KEEPALIVE_HEADER = "Rmctl-Keepalive"
+MARK_HEADER = "Rmctl-Keepalive-Mark"
+NAME_MISMATCH = (62, 64)
+"""OpenSSL's codes for a trusted certificate that lacks the host name, or the IP address."""
+NAME_HINT = "add {host} to the setting `publicNames` of every server, or use a name that the certificate has"
 
 
 class Access(NamedTuple):
@@ -60,7 +66,11 @@ class UnixConnection(HTTPConnection):
 class Client:
     """A client of one server. Requests share a connection; each stream opens its own."""
 
-    def __init__(self, address: Address, access: Access = Access()) -> None:
+    def __init__(
+        self, address: Address, access: Access = Access(), keepalive_seconds: float = KEEPALIVE_SECONDS
+    ) -> None:
+        """Over TCP the server is asked to break any silence of `keepalive_seconds`, for the sake of load balancers."""
+        self._keepalive_seconds = keepalive_seconds
         self.address = address
         self.access = access
         self._kept: HTTPConnection | None = None
@@ -87,6 +97,8 @@ class Client:
         found = self._parse_object(data)
         if response.status >= 400:
             raise refusal(response.status, found)
+        if MARK_HEADER in response.headers and found.get("status") == "Failure":  # after the status line was sent
+            raise refusal(int(found["code"]), found)
         return found
 
     def text(self, path: str, query: Mapping[str, str] | None = None) -> str:
@@ -153,6 +165,7 @@ class Client:
         self, connection: HTTPConnection, response: HTTPResponse, left: Callable[[], float | None]
     ) -> Generator[bytes, None, None]:
         begun: list[bytes] = []
+        mark = response.headers.get(MARK_HEADER)
         while True:
             if connection.sock is not None:
                 connection.sock.settimeout(left())
@@ -164,6 +177,9 @@ class Client:
                 raise self._connection_lost(error) from None
             if not data:
                 break
+            if mark and b"\n" in data:  # a keepalive ends with one, and may have begun in an earlier read
+                data = b"".join((*begun, data)).replace(f"{mark}\n".encode(), b"")
+                begun.clear()
             lines, newline, rest = data.rpartition(b"\n")
             if newline:
                 yield b"".join((*begun, lines, newline))
@@ -234,7 +250,9 @@ class Client:
             connection.connect()
         except ssl.SSLCertVerificationError as error:
             text = messages.NOT_TRUSTED.format(address=self.address, why=error.verify_message)
-            raise Unreachable(text, hint=messages.AUTHORITY_HINT) from None
+            wrong_name = error.verify_code in NAME_MISMATCH
+            hint = NAME_HINT.format(host=host.strip("[]")) if wrong_name else messages.AUTHORITY_HINT
+            raise Unreachable(text, hint=hint) from None
         except ssl.SSLError as error:
             text = messages.NOT_TLS.format(address=self.address) if "WRONG_VERSION" in str(error) else reason_of(error)
             raise Unreachable(text) from None
@@ -264,6 +282,8 @@ class Client:
         data = None if body is None else json.dumps(body, allow_nan=False, separators=(",", ":")).encode()
         if data is not None:
             headers["Content-Type"] = content_type
+        if self.address.scheme != "unix":
+            headers[KEEPALIVE_HEADER] = f"{self._keepalive_seconds:g}"
         if self.access.token:
             headers["Authorization"] = f"Bearer {self.access.token}"
         try:

@@ -103,7 +103,9 @@ class Server:
         self._store = cluster.store if cluster else Store.open(folder, self._environment, migrated=point.migrated)
         if settings.kill_at:
             self._store.subscribe(point.committed)
-        self._authority = _authority(folder / "tls", [*self._http, *self._agent_listeners], cluster)
+        self._authority = _authority(
+            folder / "tls", [*self._http, *self._agent_listeners], settings.public_names, cluster
+        )
         self._connections = Connections()
         self._secrets = cluster.secrets if cluster else _secret_files(self._store, folder / "secrets")
         self._relay = cluster.relay(self._connections, self._authority) if cluster else None
@@ -287,7 +289,7 @@ class Server:
             stop=self._request_stop,
             ready=lambda: self._ready,
             token=self._environment.token,
-            hosts=names_of_this_machine(self._http),
+            hosts=(*names_of_this_machine(self._http), *settings.public_names),
             authority=self._authority,
             tokens={token: Caller("listener")} if token else {},
             explain=lambda tx, job: explain(
@@ -340,14 +342,16 @@ def _secret_files(store: Store, folder: Path) -> SecretFiles:
     return SecretFiles(folder, Threads().token)
 
 
-def _authority(folder: Path, listeners: list[Listener], cluster: Cluster | None) -> Authority | None:
+def _authority(
+    folder: Path, listeners: list[Listener], public_names: Sequence[str], cluster: Cluster | None
+) -> Authority | None:
     """The certificate authority, if a listener uses TLS. Its library is slow to import."""
     if not any(one.tls for one in listeners):
         return None
     from rmctl.api.certificate_authority import Authority
 
     share = partial(cluster.secrets.share, "authority") if cluster else str
-    return Authority(folder, names_of_this_machine(listeners), share=share)
+    return Authority(folder, (*names_of_this_machine(listeners), *public_names), share=share)
 
 
 def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:

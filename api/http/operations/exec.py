@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import audit, keepalive, messages
 from rmctl.api.http.operations.reconcile import action_paths, requested_ref
 from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.api.http.services import Services
@@ -56,10 +56,15 @@ class ExecRoutes:
         if ref.kind != "job":
             raise bad_request(f"{ref}: commands can run beside jobs only", hint="rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
         command, seconds, input_ = read_command(await messages.document(request))
+        interval = keepalive.requested_interval(request)
         by = messages.caller(request).name
         token = self._services.token()
         instance = await self._threads.write(lambda tx: _choose_instance(tx, ref, command, by))
         order = ExecJob(f"exec:{token}", instance.id, command, seconds, input_)
+        return await keepalive.respond(self._run(ref, instance, order), interval)
+
+    async def _run(self, ref: Ref, instance: Instance, order: ExecJob) -> Response:
+        program, seconds = order.argv[0], order.timeout_seconds
         run = self._services.execute
         if run is None:
             raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
@@ -82,9 +87,9 @@ class ExecRoutes:
             case Deferred(reason=reason):
                 raise Problem(503, "ServiceUnavailable", reason, retry_after=5)
             case Unknown(reason=reason):
-                raise Problem(504, "Timeout", f"{reason}; {command[0]} may have run")
+                raise Problem(504, "Timeout", f"{reason}; {program} may have run")
             case _:
-                raise Problem(502, "BadGateway", f"{instance.node} did not return the result of {command[0]}")
+                raise Problem(502, "BadGateway", f"{instance.node} did not return the result of {program}")
 
     async def _is_connecting(self, node: str) -> bool:
         """Whether a disconnected node may soon be back, as all are after a restart of the server."""

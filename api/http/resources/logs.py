@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import queries
+from rmctl.api.http import keepalive, queries
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
@@ -93,6 +93,7 @@ class LogRoutes:
         name = key.wire if key else request.path_params["name"]
         ref = Ref("job", name, request.path_params.get("project", DEFAULT_PROJECT))
         wanted = read_query(request.query_params, self._now())
+        interval = keepalive.requested_interval(request) if wanted.follow else None
         known = await self._threads.read(lambda tx: _find(tx, ref, wanted.attempt))
         order = ReadOutput("", ref.project, ref.name, known.uid, since=wanted.since, timestamps=wanted.timestamps)
         asked = known.nodes[:1] if wanted.attempt is None else known.nodes
@@ -105,15 +106,14 @@ class LogRoutes:
             headers = {**_headers_of(chosen, wanted), **({"Rmctl-Log-Missing": ",".join(missing)} if missing else {})}
             if wanted.attempt is None and wanted.since and has_earlier(sources, known.nodes, wanted.since):
                 headers["Rmctl-Log-Earlier"] = "true"
-            return StreamingResponse(self._stream(order, known, chosen, wanted), media_type=TEXT, headers=headers)
+            return keepalive.stream(self._stream(order, known, chosen, wanted), interval, TEXT, headers)
         headers = _headers(known.tail) | ({"Rmctl-Log-Stored": ",".join(missing)} if missing else {})
         stored = known.tail.text if known.tail else b""
         text = _end_of(stored, wanted)
         if len(text) < len(stored):
             headers["Rmctl-Log-Truncated"] = "true"
         if wanted.follow:
-            stored_output = self._follow_stored(known, text, wanted)
-            return StreamingResponse(stored_output, media_type=TEXT, headers=headers)
+            return keepalive.stream(self._follow_stored(known, text, wanted), interval, TEXT, headers)
         return Response(text, media_type=TEXT, headers=headers)
 
     async def _stream(
