@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
+from rmctl.api.http.pending_writes import await_write
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Failed, ReadOnly
@@ -59,7 +60,11 @@ class Threads:
             with suppress(ReadOnly, Unresolved):
                 await self.read(fn)
         write = self._dry_run if dry_run else self._store.write
-        return await asyncio.get_running_loop().run_in_executor(self._writers, _write_resolved, write, fn)
+        return await self.run_writing(lambda: _write_resolved(write, fn))
+
+    async def run_writing(self, call: Callable[[], T]) -> T:
+        """Run a call that writes to the store. Raises OutcomeUnknown if the database stops responding meanwhile."""
+        return await await_write(self._store, asyncio.get_running_loop().run_in_executor(self._writers, call))
 
     def close(self) -> None:
         self._readers.shutdown(wait=False, cancel_futures=True)

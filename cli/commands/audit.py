@@ -10,7 +10,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.diagnosis import Finding, database, machine, server_clock, stopped_server
-from rmctl.cli.errors import ENVIRONMENT, FAILED, Unreachable, UsageProblem
+from rmctl.cli.errors import ENVIRONMENT, FAILED, ServerRefused, Unreachable, UsageProblem
 from rmctl.cli.output.formats import emit, emit_json
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, safe_lines, say
@@ -69,12 +69,19 @@ def doctor(
     """Check the health of the server, its database and this machine. Exits 5 if a check fails."""
     session: Session = context.obj
     form = session.output("json", "yaml")
+    unavailable = ""
     try:
         facts: dict[str, Any] | None = session.client.get(f"{paths.ROOT}/diagnosis") if data is None else None
         unreachable = ""
     except Unreachable as error:
         facts, unreachable = None, error.message
-    if facts is None:
+    except ServerRefused as error:
+        if error.reason != "ServiceUnavailable":
+            raise
+        facts, unavailable = None, error.message
+    if unavailable:
+        stored = [Finding("FAIL", "store", unavailable)]
+    elif facts is None:
         stored = stopped_server(session, data, unreachable)
     else:
         stored = [*database(facts), server_clock(facts, session.now())]

@@ -11,6 +11,7 @@ from starlette.routing import Route
 from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations.members import member_documents
+from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Services
@@ -30,6 +31,8 @@ class DiagnosisRoutes:
         return [Route(f"{ROOT}/diagnosis", self.diagnose, methods=["GET"])]
 
     async def diagnose(self, _request: Request) -> Response:
+        if problem := await find_write_problem(self._services.store, self._threads):
+            raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
         content = await self._threads.read(diagnosis.content)
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
         server = self._services.server

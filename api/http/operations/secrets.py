@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from typing import Any
 
@@ -64,7 +63,7 @@ class SecretRoutes:
         files = self._files()
         by = messages.caller(request).name
 
-        digest = await asyncio.to_thread(files.put, project, name, key, value)
+        digest = await self._threads.run_writing(lambda: files.put(project, name, key, value))
 
         def write(tx: Tx) -> Document:
             before = secrets.contains(tx, project, name, key)
@@ -93,7 +92,7 @@ class SecretRoutes:
             }
 
         response = await self._threads.write(write)
-        await asyncio.to_thread(files.remove, project, name, key)
+        await self._threads.run_writing(lambda: files.remove(project, name, key))
         return messages.json_response(response)
 
     def _files(self) -> SecretFiles:
