@@ -9,12 +9,14 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import grpc
+import httpx
 import pytest
 
 from rmctl.api.agents import relay
 from tests.support import postgres
 from tests.support.fleet import COMMAND, SLEEPER
-from tests.support.servers import Servers, Watch, some_servers
+from tests.support.proxies import Relay
+from tests.support.servers import API, Servers, Watch, some_servers
 from tests.support.waiting import until
 
 SECRET = "plum-and-quince"
@@ -130,3 +132,36 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     assert resume() == pid
     values = json.loads((fleet.folder / "secrets" / "default" / "shop.json").read_text())
     assert values == {"word": SECRET, "later": "set on PostgreSQL"}
+
+
+@pytest.mark.needs("postgres")
+@pytest.mark.slow
+def test_a_server_whose_database_is_silent_says_so_recovers_and_stops_on_sigterm() -> None:
+    url = postgres.shared().create()
+    with closing(Relay(url)) as proxy, some_servers(proxy.url, "a") as servers, servers.client("a") as client:
+        fleet = servers.first
+        fleet.environment["RM_SERVER_STORETIMEOUTSECONDS"] = "2"
+        servers.start("a", "--http", "127.0.0.1:0")
+        listener = client.get(f"{API}/server").json()["listeners"][1]
+        readiness = lambda: client.get("http://localhost/readyz").text
+
+        proxy.silent = True
+        proxy.freeze()
+        assert not servers.apply("during", "a")
+        assert until(readiness, lambda text: text != "ok").startswith("not ready: the database is not available: ")
+        anonymous = httpx.get(f"{listener}/readyz", trust_env=False)
+        assert (anonymous.status_code, anonymous.text) == (503, "not ready: this server cannot write to its database")
+        doctor = fleet.rmctl("doctor")
+        assert (doctor.code, "FAIL  store  the database is not available: " in doctor.out) == (5, True), doctor
+
+        proxy.silent = False
+        until(readiness, lambda text: text == "ok")
+        until(lambda: servers.apply("after", "a"))
+
+        proxy.silence_after = b"COMMIT"
+        until(lambda: proxy.silent)
+        server = servers.running["a"].popen
+        server.terminate()
+        assert server.wait() == 0
+        assert "this server can write to its database again" in (fleet.folder / "server.log").read_text()
+        assert servers.errors() == []
