@@ -14,7 +14,7 @@ import structlog
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
-from rmctl.store.errors import Failed, RunAgain
+from rmctl.store.errors import Failed, TransactionLost
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.crew")
@@ -191,7 +191,7 @@ class WorkerPool(Generic[C]):
         try:
             claims = self._source.take(tx, limit) if limit > 0 else ()
             return claims, len(claims) >= limit, self._source.next_due(tx) if self._polling else None
-        except RunAgain:
+        except TransactionLost:
             raise
         except Exception as error:
             if isinstance(failed := translate_error(error), Failed):

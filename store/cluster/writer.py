@@ -26,7 +26,7 @@ from rmctl.store.db.kept import Kept
 from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
 from rmctl.store.db.writer import Batch, Listener, Request, Writer
 from rmctl.store.environment import Environment
-from rmctl.store.errors import Failed, OutOfStep, StoreError, TransactionLost
+from rmctl.store.errors import Failed, OutOfStep, TransactionLost
 
 BEHIND_SECONDS = 2.0
 """After so long without a transaction, a server catches up before it takes the lock: that may take a while."""
@@ -105,7 +105,8 @@ class SharedWriter(Writer):
                 self._connection.flush()
                 self._publish_foreign()
                 self.failed_at = self._environment.monotonic()
-                self._health.resume()
+                if not self._stopping:
+                    self._health.resume()
         except Failed as failed:
             self._health.update_cause(failed)
             raise
@@ -208,8 +209,10 @@ class SharedWriter(Writer):
                 report(translate_error(error))
             else:
                 return stored
-            if self._stopping:
-                raise TransactionLost from StoreError("the database was lost during a write, which it may have stored")
+            if self._stopping:  # no caller can retry any more, and the suspension keeps this batch from running again
+                unknown = Failed("the database was lost during a write, which it may have stored")
+                self._health.suspend(unknown)
+                raise TransactionLost from unknown
             self._environment.signal().wait(RECONNECT_SECONDS)
 
     def _refuse_waiting(self) -> None:

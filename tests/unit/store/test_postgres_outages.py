@@ -115,7 +115,8 @@ def test_a_write_that_is_queued_behind_an_unconfirmed_commit_fails_and_the_store
             with pytest.raises(Failed):
                 store.write(count_up)
             assert not unconfirmed.done()
-        assert str(unconfirmed.exception()) == "the database was lost during a write, which it may have stored"
+        with pytest.raises(Failed, match="the database was lost during a write, which it may have stored"):
+            unconfirmed.result()
 
 
 def test_writes_time_out_behind_a_busy_lock_while_reads_go_on(tmp_path: Path) -> None:
