@@ -292,6 +292,9 @@ class EffectWorkers:
         try:
             with self._store.read() as tx:
                 return frozenset(creating - resource_rows.find_living(tx, sorted(creating)))
+        except Failed as failed:
+            log.warning("the owners of effects cannot be read", error=str(failed))
+            return None
         except Exception:  # whether the effects are still wanted is unknown: they are tried again later
             log.exception("the owners of effects cannot be read")
             return None
