@@ -111,7 +111,7 @@ def test_a_client_that_asks_for_no_keepalives_gets_none_and_is_cut_off(balanced:
 
 def test_a_bad_keepalive_interval_is_refused(balanced: Balanced) -> None:
     with balanced.other_client(**{"Rmctl-Keepalive": "nan"}) as client:
-        refused = client.get(f"{JOB}/log").json()
+        refused = client.get(f"{JOB}/log?follow=1").json()
     assert (refused["code"], refused["message"]) == (
         400,
         'Rmctl-Keepalive: expected seconds from 0.1 to 3600, got "nan"',
