@@ -182,14 +182,6 @@ class Store:
             free = self._idle.readers = []
         return free
 
-    @contextmanager
-    def transaction(self) -> Iterator[Tx]:
-        """A write transaction outside of the writer: for tests and migrations, while nothing else writes."""
-        with self.engine.connect() as connection, connection.begin():
-            yield Tx(
-                PinnedConnection(connection), self._environment.now(), writable=True, new_uuid=self._environment.uuid
-            )
-
     def heard_since(self, started_at: float) -> float:
         """From when on the silence of a node counts, in unix seconds.
 

@@ -72,7 +72,7 @@ def _same(before: Any, after: Any) -> bool:
 
 def _text(representer: Any, text: str) -> Any:
     """Lines become a block, and strings that look like a number, a boolean or null are quoted."""
-    from rmctl.cli.manifests.yaml import BOOL, CONSTANT, DECIMAL, FLOAT, HEXADECIMAL, NULL, OCTAL
+    from rmctl.resources.documents.yaml import BOOL, CONSTANT, DECIMAL, FLOAT, HEXADECIMAL, NULL, OCTAL
 
     tag = "tag:yaml.org,2002:str"
     if has_lines(text):

@@ -18,6 +18,7 @@ from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from tests.support.builders import a_bundle
 from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.stores import bypass_writer
 
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
 BUNDLE = Ref("bundle", "ch-1", "default")
@@ -265,7 +266,7 @@ def listed(served: Served, kind: str) -> list[Any]:
 def test_the_audit_of_records_compares_the_memory_of_the_server(served: Served) -> None:
     made = served.store.write(lambda tx: resources.create(tx, BUNDLE, a_bundle()))
     assert served.get("audit/records")["findings"] == []
-    with served.store.transaction() as past_the_writer:
+    with bypass_writer(served.store) as past_the_writer:
         resources.replace(past_the_writer, made, annotations={"note": "new"})
     assert [(one["kind"], one["where"]) for one in served.get("audit/records")["findings"]] == [
         ("memory", "bundle/ch-1")

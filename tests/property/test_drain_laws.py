@@ -37,6 +37,7 @@ from tests.support.controllers_node import facts
 from tests.support.fake_environment import Clocked
 from tests.support.queue_keys import commit_decision
 from tests.support.sampling import share
+from tests.support.stores import bypass_writer
 
 CLOCK = Clocked()
 ENGINE = open_engine(None)
@@ -65,7 +66,7 @@ class DrainedMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         CLOCK.time = 1_000.0
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             for table in reversed(schema.sorted_tables):
                 tx.write(delete(table))
             resources.create(tx, POOL, a_pool())
@@ -87,12 +88,12 @@ class DrainedMachine(RuleBasedStateMachine):
         return Allocation(f"{job.uid}.1.1", job.uid, job.ref, f"{job.uid}.1.1", POOL.name, "m1", 1000)
 
     def drain(self) -> Drain | None:
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             found = resources.find(tx, DRAIN)
         return found if isinstance(found, Drain) else None
 
     def node(self) -> Node:
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             found = resources.get(tx, NODE)
         assert isinstance(found, Node)
         return found
@@ -110,14 +111,14 @@ class DrainedMachine(RuleBasedStateMachine):
         if self.node().status.terminate is not None:
             return
         reason = {"force": True, "reason": "test"} if force else {}
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             drains.request(tx, "m1", {"timeoutMs": timeout, **reason})
         self.opened = False
 
     @rule(abort_moves=st.booleans())
     def uncordon(self, abort_moves: bool) -> None:
         try:
-            with STORE.transaction() as tx:
+            with bypass_writer(STORE) as tx:
                 uncordon(tx, "m1", WriteOptions("test"), "ana", abort_moves=abort_moves)
         except Problem:
             assert self.node().status.terminate is not None
@@ -131,7 +132,7 @@ class DrainedMachine(RuleBasedStateMachine):
     @rule(ref=st.sampled_from(JOBS), back=st.booleans())
     def leave_or_come(self, ref: Ref, back: bool) -> None:
         """A job leaves by itself, or another one is placed here: never on a node that is drained."""
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             job = resources.get(tx, ref)
             if not back:
                 ledger.release(tx, self.claim_of(job).id)
@@ -141,7 +142,7 @@ class DrainedMachine(RuleBasedStateMachine):
         found = self.drain()
         closed = found is not None and found.runs
         try:
-            with STORE.transaction() as tx:
+            with bypass_writer(STORE) as tx:
                 known = ledger.find(tx, self.claim_of(job).id)
                 ledger.reserve(tx, self.claim_of(job))
                 resources.replace_status(tx, job, job.status.model_copy(update={"node": "m1"}))
@@ -152,7 +153,7 @@ class DrainedMachine(RuleBasedStateMachine):
     @rule(phase=st.sampled_from(PHASES), number=st.integers(0, 5))
     def move(self, phase: MovePhase, number: int) -> None:
         """A migration does whatever it likes."""
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             found = [one for one in resources.list_all(tx, "migration") if not one.status.over]
             if not found:
                 return
@@ -182,13 +183,13 @@ class DrainedMachine(RuleBasedStateMachine):
                 self.run_pass(DRAIN, [])
 
     def decide(self, ref: Ref) -> Decided | None:
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             resource = resources.find(tx, ref)
             if resource is None:
                 return None
         fleet = Fleet(STORE)
         fleet.hydrate()
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             view = CONTROLLERS[ref].observe(resource, SnapshotReader(tx, fleet, 0.0))
         decision = CONTROLLERS[ref].decide(resource, view, Facts(CLOCK.time))
         return Decided(resource, decision)
@@ -196,7 +197,7 @@ class DrainedMachine(RuleBasedStateMachine):
     def commit(self, one: Decided) -> None:
         ended = self.node().status.terminate is not None
         try:
-            with STORE.transaction() as tx:
+            with bypass_writer(STORE) as tx:
                 commit_decision(tx, one.resource, one.decision)
         except (Conflict, InsufficientCapacity):
             return
@@ -204,7 +205,7 @@ class DrainedMachine(RuleBasedStateMachine):
             self.check_end()
 
     def check_end(self) -> None:
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             left = ledger.list_allocations(tx, node="m1")
         found = self.drain()
         assert not self.opened, "a machine was terminated after an uncordon"
@@ -215,7 +216,7 @@ class DrainedMachine(RuleBasedStateMachine):
     @invariant()
     def terminates_with_an_effect_only(self) -> None:
         node = self.node()
-        with STORE.transaction() as tx:
+        with bypass_writer(STORE) as tx:
             ordered = [one.kind for one in effects.list_of(tx, node.uid)]
         assert ordered == (["TerminateMachine"] if node.status.terminate else [])
 

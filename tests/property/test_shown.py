@@ -130,7 +130,9 @@ def test_a_list_is_answered_with_the_letters_of_its_documents(store):
             assert short == messages.json_response({**around, "items": page.documents}).body
 
 
-def test_no_row_is_printed_that_does_not_match_its_checksum(store):
+def test_no_row_is_printed_that_does_not_match_its_checksum(request):
+    store = Store.in_memory(Clocked())  # not the shared one, which other tests list
+    request.addfinalizer(store.close)
     ref = Ref("template", "rotten", "elsewhere")
 
     def write(tx):

@@ -19,6 +19,7 @@ from rmctl.store.db.writer import Request
 from rmctl.store.store import Store
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
+from tests.support.stores import bypass_writer
 
 T = TypeVar("T")
 SHM = Path("/dev/shm")
@@ -147,7 +148,7 @@ class Disk:
     @contextmanager
     def write(self, environment: Simulated) -> Iterator[Tx]:
         """Write the initial state before the simulation starts."""
-        with Store(self.engine, environment).transaction() as tx:
+        with bypass_writer(Store(self.engine, environment)) as tx:
             yield tx
 
     def fill(self, *, full: bool) -> None:

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
 only_sqlite = pytest.mark.parametrize("store", ["sqlite"], indirect=True)
 """For tests that trace the statements of SQLite, read its plans or set its pragmas."""
+
+
+@contextmanager
+def bypass_writer(store: Store) -> Iterator[Tx]:
+    """A write transaction that the writer, its caches and its listeners know nothing about."""
+    environment = store._environment
+    with store.engine.connect() as connection, connection.begin():
+        yield Tx(PinnedConnection(connection), environment.now(), writable=True, new_uuid=environment.uuid)
 
 
 def open_store(folder: Path, environment: Environment) -> Store:

@@ -22,6 +22,7 @@ from rmctl.store.db import tables
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.stores import bypass_writer
 
 FIRST = Hello("old", "boot", Inventory(4000, 4, agent_version="0.1.0"), credential="c" * 43, join_token="t" * 43)
 SECOND = replace(FIRST, uptime=5.0)
@@ -54,7 +55,7 @@ def test_other_jobs_and_newer_agents_get_the_plain_command() -> None:
 @pytest.mark.parametrize(("again", "avoided", "due"), [(UPGRADED, ["other"], True), (FIRST, ["old", "other"], False)])
 def test_an_upgraded_agent_is_asked_again_immediately(again: Hello, avoided: list[str], due: bool) -> None:
     clock = Clocked()
-    with closing(Store.in_memory(clock)) as store, store.transaction() as tx:
+    with closing(Store.in_memory(clock)) as store, bypass_writer(store) as tx:
         resources.create(tx, POOL, a_pool())
         node_credentials.issue_join(tx, FIRST.join_token, "old", pool="local", labels={})
         assert isinstance(accept_hello(tx, FIRST, ""), Welcomed)

@@ -31,7 +31,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
-from tests.support.stores import only_sqlite
+from tests.support.stores import bypass_writer, only_sqlite
 
 REASONS = ("cordoned", "unreachable", "dedicated=acme", "dedicated=zen", "not ready")
 TENANTS = (None, "acme", "zen", "other")
@@ -143,7 +143,7 @@ def statements(store: Store, what) -> list[str]:
         finally:
             tx._driver.set_trace_callback(None)
 
-    with contextlib.suppress(InsufficientCapacity), store.transaction() as tx:
+    with contextlib.suppress(InsufficientCapacity), bypass_writer(store) as tx:
         traced(tx)
     return seen
 
@@ -261,6 +261,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.stores import bypass_writer
 
 store = Store.open(Path(sys.argv[1]), Threads())
 store.write(lambda tx: resources.create(tx, POOL, a_pool()))

@@ -18,6 +18,7 @@ from rmctl.store.db import tables
 from rmctl.store.maintenance import memory_audit
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
+from tests.support.stores import bypass_writer
 
 JOB = Ref("job", "b0.primary.j", "default")
 
@@ -57,7 +58,7 @@ def test_a_server_at_work_has_no_findings(server: OneThread) -> None:
     ],
 )
 def test_a_row_that_another_program_has_changed_is_found(server: OneThread, change: Any, found: list[str]) -> None:
-    with server.store.transaction() as tx:
+    with bypass_writer(server.store) as tx:
         tx.write(change)
     assert differing(server.store) == found
 
@@ -65,7 +66,7 @@ def test_a_row_that_another_program_has_changed_is_found(server: OneThread, chan
 def test_resources_that_the_writer_takes_for_missing_are_found_in_all_parts(server: OneThread) -> None:
     refs = [Ref("pool", f"p{number:03}") for number in range(memory_audit.AT_ONCE + 1)]
     server.store.write(lambda tx: [resources.find(tx, ref) for ref in refs])
-    with server.store.transaction() as tx:
+    with bypass_writer(server.store) as tx:
         for ref in refs:
             resources.create(tx, ref, a_pool())
     assert differing(server.store) == list(map(str, refs))

@@ -20,6 +20,7 @@ from rmctl.store.maintenance.shadowing_kinds import KIND_COLUMNS, KNOWN_KINDS, r
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
 from tests.support.released_data import forgetting_kinds, unpack
+from tests.support.stores import bypass_writer
 
 ALERT = {"to": [{"mail": "ops@example.org"}]}
 
@@ -62,7 +63,7 @@ def test_resources_keep_their_labels_effects_events_and_changes(old: Store) -> N
 
 
 def test_built_in_resources_that_the_second_release_stored_beside_them_stay(old: Store) -> None:
-    with old.transaction() as tx:
+    with bypass_writer(old) as tx:
         resources.create(tx, Ref("alert", "ops", "default"), ALERT)
     old.write(rename_shadowing_kinds)
     assert {name for name in names(old) if "alert" in name} == {"alert/ops", "custom-alert/one"}
@@ -71,7 +72,7 @@ def test_built_in_resources_that_the_second_release_stored_beside_them_stay(old:
 @pytest.mark.parametrize(("known", "stored"), [(BUILT_IN - {"alert"}, "custom-alert/ops"), (BUILT_IN, "alert/ops")])
 def test_the_recorded_kinds_decide_even_if_a_spec_fits_both(known: frozenset[str], stored: str) -> None:
     with closing(Store.in_memory(Clocked())) as store:
-        with store.transaction() as tx:
+        with bypass_writer(store) as tx:
             meta.put(tx, KNOWN_KINDS, sorted(known))
             resources.create(tx, Ref("alert", "ops", "default"), ALERT)
         store.write(rename_shadowing_kinds)
@@ -82,7 +83,7 @@ def test_the_recorded_kinds_decide_even_if_a_spec_fits_both(known: frozenset[str
 
 
 def test_two_custom_kinds_are_never_merged(old: Store) -> None:
-    with old.transaction() as tx:
+    with bypass_writer(old) as tx:
         resources.create(tx, Ref("custom-migration", "other", "default"), {})
     with pytest.raises(Refused, match="cannot store the custom kind migration, whose name is now built in"):
         old.write(rename_shadowing_kinds)

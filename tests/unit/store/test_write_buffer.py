@@ -34,6 +34,7 @@ from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import POOL, a_bundle, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.stores import bypass_writer
 
 LATER = Ref("reservation", "later", "default")
 NOT_TEXT = "\ud800"
@@ -125,7 +126,7 @@ def content(store):
 def test_a_random_transaction_reads_and_stores_the_same_as_without_memory(store, seed):
     expected, runs = [], []
     with closing(Store.in_memory(Clocked())) as plain:
-        with plain.transaction() as tx:
+        with bypass_writer(plain) as tx:
             history(tx, seed, expected)
         store.write(partial(history, seed=seed, runs=runs))
         assert runs == expected
@@ -194,7 +195,7 @@ def test_a_failing_part_of_a_hook_is_undone_alone_even_if_its_errors_are_caught(
 
 def test_the_database_refuses_a_claim_that_the_memory_would_allow(store):
     store.write(lambda tx: (ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)}), ledger.reserve(tx, claim("a", 1))))
-    with store.transaction() as tx:
+    with bypass_writer(store) as tx:
         tx.write(update(tables.node_scalars).values(capacity=1))
     with pytest.raises(InsufficientCapacity):
         store.write(lambda tx: ledger.reserve(tx, claim("b", 1)))
@@ -214,7 +215,9 @@ def test_a_number_of_the_placement_log_is_not_used_again(store):
 
 
 def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
+    gc.unfreeze()  # get_objects omits frozen objects
     queries = [one for one in gc.get_objects() if type(one) is Statement and not one.table]
+    gc.freeze()
     assert len(queries) > 50
     read = set()
 

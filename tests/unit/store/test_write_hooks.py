@@ -6,6 +6,7 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.stores import bypass_writer
 
 TEMPLATE = Ref("template", "encode", "default")
 
@@ -15,7 +16,7 @@ def woken(tx):
 
 
 def test_a_template_wakes_the_bundles_that_read_it_when_it_comes_changes_and_goes(store):
-    with store.transaction() as tx:
+    with bypass_writer(store) as tx:
         entries = {"by-name": a_job_entry("encode"), "named": a_job_entry(template="encode"), "other": a_job_entry()}
         for name, entry in entries.items():
             resources.create(tx, Ref("bundle", name, "default"), a_bundle(entry))
@@ -33,7 +34,7 @@ def test_a_template_wakes_the_bundles_that_read_it_when_it_comes_changes_and_goe
 
 def test_a_deleted_job_wakes_the_migrations_that_were_to_move_it(store):
     job, migration = Ref("job", "b.primary.j", "default"), Ref("migration", "m", "default")
-    with store.transaction() as tx:
+    with bypass_writer(store) as tx:
         spec = {**a_job_entry("j"), "bundle": "b", "role": "primary", "index": 0, "pool": "p"}
         made = resources.create(tx, job, spec)
         resources.create(tx, migration, {"job": "b/primary/j"}, labels={JOB_UID_LABEL: made.uid})
