@@ -6,8 +6,9 @@ import json
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from sqlalchemy import bindparam, delete, insert, select, update
+from sqlalchemy import delete, insert, select
 
+from rmctl.store.auth import credentials
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
@@ -21,22 +22,34 @@ NODE_ROLE = "agent"
 
 @dataclass(frozen=True)
 class Grant:
-    """The name and role behind a credential. `expires_at` in unix seconds, None if it never expires."""
+    """The identity behind a credential. `expires_at` is in unix seconds, None if it never expires."""
 
     name: str
     role: str
     purpose: str
     created_at: float
     expires_at: float | None
+    projects: frozenset[str] | None = None
+    """None if it is valid for the whole fleet."""
+    parent: str | None = None
+    """The hash of the token or certificate that it is derived from, and that it ends with."""
 
 
-_find = prepared(select(table).where(table.c.hash == bindparam("h")))
 _insert = prepared(insert(table))
-_spend = prepared(update(table).where(table.c.hash == bindparam("b_hash"), table.c.spent_at.is_(None)))
 _listed = select(table).where(table.c.purpose.in_(("user", "certificate"))).order_by(table.c.node, table.c.purpose)
 
 
-def issue(tx: Tx, raw: str, purpose: Purpose, name: str, role: str, *, ttl: float | None = None) -> bool:
+def issue(
+    tx: Tx,
+    raw: str,
+    purpose: Purpose,
+    name: str,
+    role: str,
+    *,
+    ttl: float | None = None,
+    projects: frozenset[str] | None = None,
+    parent: str | None = None,
+) -> bool:
     """Store a credential. A user has one token and one certificate at a time: a new one replaces the earlier one.
 
     Returns whether there was one.
@@ -52,28 +65,24 @@ def issue(tx: Tx, raw: str, purpose: Purpose, name: str, role: str, *, ttl: floa
         "pool": None,
         "labels": json.dumps({"role": role}),
         "created_at": tx.now,
-        "expires_at": None if ttl is None else tx.now + ttl,
+        "expires_at": None if ttl is None else credentials.expiry(tx, ttl, parent),
+        "projects": None if projects is None else json.dumps(sorted(projects)),
+        "parent": parent,
     }
     tx.write(_insert, values)
     return replaced > 0
 
 
 def find(tx: Tx, raw: str, *purposes: Purpose) -> Grant | None:
-    """The grant behind a credential, unless it is spent, expired or for another purpose."""
-    row = tx.execute(_find, {"h": hashed(raw)}).first()
-    if row is None or row.purpose not in purposes or row.spent_at is not None:
-        return None
-    if row.expires_at is not None and row.expires_at <= tx.now:
-        return None
-    return _read(row)
+    """The grant behind a credential, unless it is invalid or for another purpose."""
+    row = credentials.find_valid(tx, hashed(raw))
+    return None if row is None or row.purpose not in purposes else _read(row)
 
 
 def spend(tx: Tx, raw: str) -> Grant | None:
     """The grant behind the one-time secret in a page's address. Only the first caller gets it."""
     grant = find(tx, raw, "page", "acting-page")
-    if grant is None or not tx.write(_spend, {"b_hash": hashed(raw), "spent_at": tx.now}).rowcount:
-        return None
-    return grant
+    return grant if grant is not None and credentials.spend(tx, raw) else None
 
 
 def list_all(tx: Tx) -> tuple[Grant, ...]:
@@ -88,4 +97,5 @@ def revoke(tx: Tx, name: str) -> int:
 
 def _read(row: Any) -> Grant:
     role = NODE_ROLE if row.purpose == "node" else str(json.loads(row.labels).get("role", ""))
-    return Grant(row.node, role, row.purpose, row.created_at, row.expires_at)
+    projects = None if row.projects is None else frozenset(json.loads(row.projects))
+    return Grant(row.node, role, row.purpose, row.created_at, row.expires_at, projects, row.parent)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import Any
 
-from sqlalchemy import Row, bindparam, delete, insert, select, update
+from sqlalchemy import delete, insert
 
 from rmctl.resources.canonical_json import canonical
+from rmctl.store.auth import credentials
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
@@ -26,9 +26,7 @@ class JoinToken:
     labels: dict[str, str]
 
 
-_find = prepared(select(table).where(table.c.hash == bindparam("h")))
 _insert = prepared(insert(table))
-_spend = prepared(update(table).where(table.c.hash == bindparam("b_hash"), table.c.spent_at.is_(None)))
 
 
 def issue_join(
@@ -39,22 +37,28 @@ def issue_join(
     pool: str | None = None,
     labels: dict[str, str] | None = None,
     ttl: float = JOIN_SECONDS,
-) -> None:
-    """Store a join token for one node name. It is valid once, within `ttl` seconds."""
-    _put(tx, raw, "join", node, pool=pool, labels=labels, expires_at=tx.now + ttl)
+    parent: str | None = None,
+) -> float:
+    """Store a join token for one node name, and return when it expires.
+
+    It is valid once, within `ttl` seconds, and only while the credential with the hash `parent` is valid.
+    """
+    expires_at = credentials.expiry(tx, ttl, parent)
+    _put(tx, raw, "join", node, pool=pool, labels=labels, expires_at=expires_at, parent=parent)
+    return expires_at
 
 
 def join_token(tx: Tx, raw: str) -> JoinToken | None:
     """The join token, or None if it is unknown, spent or expired."""
-    row = tx.execute(_find, {"h": hashed(raw)}).first()
-    if row is None or row.purpose != "join" or row.spent_at is not None or row.expires_at <= tx.now:
+    row = credentials.find_valid(tx, hashed(raw))
+    if row is None or row.purpose != "join":
         return None
     return JoinToken(row.node, row.pool, json.loads(row.labels))
 
 
 def spend(tx: Tx, raw: str) -> bool:
     """Mark a join token as spent. Returns True for the first caller only."""
-    return bool(tx.write(_spend, {"b_hash": hashed(raw), "spent_at": tx.now}).rowcount)
+    return credentials.spend(tx, raw)
 
 
 def issue_node(tx: Tx, raw: str, node: str) -> None:
@@ -65,7 +69,7 @@ def issue_node(tx: Tx, raw: str, node: str) -> None:
 
 def node_of(tx: Tx, raw: str) -> str | None:
     """The node that a credential belongs to."""
-    row: Row[Any] | None = tx.execute(_find, {"h": hashed(raw)}).first()
+    row = credentials.find_valid(tx, hashed(raw))
     return None if row is None or row.purpose != "node" else str(row.node)
 
 
@@ -82,6 +86,7 @@ def _put(
     pool: str | None = None,
     labels: dict[str, str] | None = None,
     expires_at: float | None = None,
+    parent: str | None = None,
 ) -> None:
     tx.write(
         _insert,
@@ -93,5 +98,6 @@ def _put(
             "labels": canonical(labels or {}),
             "created_at": tx.now,
             "expires_at": expires_at,
+            "parent": parent,
         },
     )

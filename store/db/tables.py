@@ -266,6 +266,8 @@ credentials = Table(
     Column("created_at", Double, nullable=False),
     Column("expires_at", Double),
     Column("spent_at", Double),
+    Column("projects", Text),
+    Column("parent", Text),
     Index("ix_credentials_node", "node"),
 )
 events = Table(

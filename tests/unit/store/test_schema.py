@@ -37,8 +37,8 @@ import os
 import sqlalchemy as sa
 from alembic import op
 
-revision = "0013"
-down_revision = "0012"
+revision = "0014"
+down_revision = "0013"
 
 
 def upgrade() -> None:
@@ -82,7 +82,7 @@ def newer(tmp_path: Path) -> Path:
     """The migrations of a program that knows one schema more."""
     folder = tmp_path / "migrations"
     shutil.copytree(ROOT / "migrations", folder, ignore=shutil.ignore_patterns("__pycache__"))
-    (folder / "versions" / "0013_for_the_test.py").write_text(SECOND)
+    (folder / "versions" / "0014_for_the_test.py").write_text(SECOND)
     return folder
 
 
@@ -114,20 +114,20 @@ def test_an_upgrade_killed_in_its_migration_completes_and_the_older_program_then
     data: Path, newer: Path, clock: Clocked
 ) -> None:
     killed = run(OPEN, data, newer, DIE="1")
-    assert (killed.returncode, schema(data)) == (-9, "0012")
+    assert (killed.returncode, schema(data)) == (-9, "0013")
     (copy,) = copies(data)
     assert str(copy) in killed.stdout
     verified = backups.verify(copy)
-    assert (verified.schema, verified.rows["resources"]) == ("0012", 3)
+    assert (verified.schema, verified.rows["resources"]) == ("0013", 3)
 
     Store.open(data, clock, migrations=newer).close()
-    assert schema(data) == "0013"
+    assert schema(data) == "0014"
 
     before = {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")}
     with pytest.raises(Refused) as refused:
         Store.open(data, clock)
-    assert "schema 0013" in str(refused.value)
-    assert "up to 0012" in str(refused.value)
+    assert "schema 0014" in str(refused.value)
+    assert "up to 0013" in str(refused.value)
     assert str(max(copies(data))) in str(refused.value)
     assert {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")} == before
 
@@ -141,7 +141,7 @@ def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes
     assert run(leave, data, newer).returncode == -9
     files = [data / "state.db", data / "state.db-wal"]
     before = [path.read_bytes() for path in files]
-    with pytest.raises(Refused, match="schema 0013"):
+    with pytest.raises(Refused, match="schema 0014"):
         Store.open(data, clock)
     assert [path.read_bytes() for path in files] == before
     newer_again = Store.open(data, clock, migrations=newer)
@@ -265,7 +265,7 @@ def test_a_database_that_lost_nothing_opens(data: Path, clock: Clocked, treat: C
 
 def test_the_program_may_lie_in_a_folder_of_any_name(newer: Path, tmp_path: Path) -> None:
     folder = newer.rename(tmp_path / "a%2Fb #c?")
-    assert Schema(folder).head == "0013"
+    assert Schema(folder).head == "0014"
 
 
 def test_a_restored_file_is_the_newest_backup(data: Path, clock: Clocked, tmp_path: Path) -> None:
@@ -289,10 +289,10 @@ def test_a_restored_file_is_the_newest_backup(data: Path, clock: Clocked, tmp_pa
 def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: Clocked) -> None:
     (data / "backups").write_text("a file stands in the way")
     with pytest.raises(
-        Refused, match="cannot migrate the database from schema 0012 to 0013, because its backup failed"
+        Refused, match="cannot migrate the database from schema 0013 to 0014, because its backup failed"
     ):
         Store.open(data, clock, migrations=newer)
-    assert schema(data) == "0012"
+    assert schema(data) == "0013"
 
 
 def test_a_new_database_needs_no_backup(tmp_path: Path, clock: Clocked) -> None:

@@ -1,0 +1,30 @@
+"""The projects that a token is limited to, and the parent of a derived credential."""
+
+from __future__ import annotations
+
+import sqlalchemy as sa
+from alembic import op
+
+revision = "0013"
+down_revision = "0012"
+
+# Earlier releases did not record which credential requested a page link or a session. The best available answer is the
+# user's token or certificate, provided that it already existed and was valid at the time.
+ADOPT = """
+UPDATE credentials SET parent = (
+    SELECT own.hash FROM credentials AS own
+    WHERE own.node = credentials.node
+        AND own.purpose IN ('user', 'certificate')
+        AND own.created_at <= credentials.created_at
+        AND (own.expires_at IS NULL OR own.expires_at > credentials.created_at)
+    ORDER BY own.purpose DESC
+    LIMIT 1
+)
+WHERE purpose IN ('page', 'acting-page', 'session')
+"""
+
+
+def upgrade() -> None:
+    op.add_column("credentials", sa.Column("projects", sa.Text(), nullable=True))
+    op.add_column("credentials", sa.Column("parent", sa.Text(), nullable=True))
+    op.execute(ADOPT)

@@ -1,0 +1,34 @@
+"""The rules that all credentials share: when one is valid, and that it is spent at most once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import bindparam, select, update
+
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import credentials as table
+from rmctl.store.db.transaction import Tx
+from rmctl.store.queue import hashed
+
+_find = prepared(select(table).where(table.c.hash == bindparam("h")))
+_spend = prepared(update(table).where(table.c.hash == bindparam("b_hash"), table.c.spent_at.is_(None)))
+
+
+def find_valid(tx: Tx, digest: str) -> Any:
+    """The row with this hash, or None if the credential or its parent is unknown, spent or expired."""
+    row = tx.execute(_find, {"h": digest}).first()
+    if row is None or row.spent_at is not None or (row.expires_at is not None and row.expires_at <= tx.now):
+        return None
+    return row if row.parent is None or find_valid(tx, row.parent) is not None else None
+
+
+def expiry(tx: Tx, ttl: float, parent: str | None) -> float:
+    """When a credential issued now expires, in unix seconds: after `ttl` seconds, or earlier with its parent."""
+    row = None if parent is None else find_valid(tx, parent)
+    return tx.now + ttl if row is None or row.expires_at is None else min(tx.now + ttl, float(row.expires_at))
+
+
+def spend(tx: Tx, raw: str) -> bool:
+    """Mark a single-use credential as spent. Returns True for the first caller only."""
+    return bool(tx.write(_spend, {"b_hash": hashed(raw), "spent_at": tx.now}).rowcount)
