@@ -30,6 +30,7 @@ WORD = re.compile(r"[^\s,()=!<>\"]+")
 """A key, or a value without quotes."""
 QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 WHOLE = re.compile(r"-?[0-9]{1,18}", re.ASCII)
+FIELD_TERM = re.compile(r"\s*+([^=!\s]++)\s*+(!=|==?)\s*+(\S*+)\s*+")
 ANOTHER = re.compile(r",\s*-?[0-9]+\s*(,|$)", re.ASCII)
 
 
@@ -226,12 +227,14 @@ def parse_fields(text: str, allowed: tuple[str, ...]) -> Selector:
     expressions = []
     column = 1
     for part in text.split(",") if text.strip() else ():
-        match = re.fullmatch(r"\s*([^=!\s]+)\s*(!=|==?)\s*(\S*)\s*", part)
+        match = FIELD_TERM.fullmatch(part)
         if match is None:
             raise SelectorError(column, "expected FIELD=VALUE or FIELD!=VALUE")
         if match[1] not in allowed:
             raise SelectorError(column, f'field "{match[1]}" cannot be selected by; use {", ".join(allowed)}')
         expressions.append(Expression(match[1], "NotIn" if match[2] == "!=" else "In", (match[3],)))
+        if len(expressions) > MAX_EXPRESSIONS:
+            raise SelectorError(1, f"at most {MAX_EXPRESSIONS} expressions")
         column += len(part) + 1
     return Selector(tuple(expressions))
 
@@ -244,8 +247,8 @@ def _parse(text: str, dialect: Dialect) -> Selector:
     while not reader.at_end():
         reader.expect(",")
         expressions.append(_read_expression(reader))
-    if len(expressions) > MAX_EXPRESSIONS:
-        raise SelectorError(1, f"at most {MAX_EXPRESSIONS} expressions")
+        if len(expressions) > MAX_EXPRESSIONS:
+            raise SelectorError(1, f"at most {MAX_EXPRESSIONS} expressions")
     return Selector(tuple(expressions))
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-LINE_BREAKS = re.compile(r"\s*[\r\n]+\s*")
+LINE_BREAKS = re.compile(r"(?<!\s)[^\S\r\n]*+[\r\n]\s*+")
+"""A run of whitespace with a line break in it. The lookbehind keeps a long run without one from being rescanned."""
 MOST_CHARACTERS = 500
 
 
