@@ -11,7 +11,7 @@ from rmctl.placement import wording
 from rmctl.placement.claims import devices_on
 from rmctl.placement.context import PlanContext
 from rmctl.placement.node import NodeView
-from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken
+from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken, spoken_to
 
 DEDICATED = "dedicated="
 DRAINING = "draining"
@@ -151,7 +151,7 @@ def exclusive(request: Request, node: NodeView, context: PlanContext) -> str | N
         return None
     held = node.holders - request.allies
     if held:
-        return wording.used_exclusively(spoken(min(held)))
+        return wording.used_exclusively(spoken_to(request, min(held)))
     if request.exclusive and node.owners - request.allies:
         return wording.SHARED
     return None

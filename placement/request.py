@@ -152,6 +152,15 @@ def label_text(key: str, value: str) -> str:
     return f"{noun} {name}" if value == ANY_VALUE else f"{noun} {name}={value}"
 
 
+def project_of(owner: str) -> str:
+    return owner.rpartition("/")[0]
+
+
+def spoken_to(request: Request, owner: str) -> str:
+    """An owner as the explanation of a request names it. Readers of one project never learn the names in another."""
+    return spoken(owner) if project_of(owner) == project_of(request.owner) else "a job in another project"
+
+
 def spoken(owner: str) -> str:
     """An owner as people write it: BUNDLE/ROLE/JOB."""
     return owner.rpartition("/")[2].replace(".", "/")

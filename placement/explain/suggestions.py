@@ -18,7 +18,16 @@ from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.policy import PoolPolicy, TierPolicy
 from rmctl.placement.provisioning import misfit
-from rmctl.placement.request import ANY_VALUE, CAPABILITY_PREFIX, DRIVER_PREFIX, SYSTEM_PREFIX, Request, spoken
+from rmctl.placement.request import (
+    ANY_VALUE,
+    CAPABILITY_PREFIX,
+    DRIVER_PREFIX,
+    SYSTEM_PREFIX,
+    Request,
+    project_of,
+    spoken,
+    spoken_to,
+)
 from rmctl.placement.result import Answer, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.wording import amount
@@ -188,11 +197,11 @@ def remove_other_job(study: Study) -> Iterator[Trial]:
             continue
         fleet = study.fleet.without((allocation,))
         if claim.reservation is not None and not claim.inside:
-            yield study.trial(*_delete_reservation(claim, study.request.start), fleet=fleet)
+            yield study.trial(*_delete_reservation(claim, request), fleet=fleet)
             continue
         port = next((port for port in study.request.asked_ports if port in claim.ports), None)
         reason = f" (it holds {port})" if port else ""
-        yield study.trial(f"{spoken(claim.owner)} left {node.name}{reason}", fleet=fleet)
+        yield study.trial(f"{spoken_to(request, claim.owner)} left {node.name}{reason}", fleet=fleet)
 
 
 def _may_make_room(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
@@ -203,11 +212,13 @@ def _may_make_room(node: NodeView, request: Request) -> list[tuple[str, Claim]]:
     return [(allocation, claim) for allocation, claim in node.claims.items() if claim.amounts in sizes]
 
 
-def _delete_reservation(claim: Claim, now: float | None) -> tuple[str, str]:
+def _delete_reservation(claim: Claim, request: Request) -> tuple[str, str | None]:
     """Text and command. A later reservation is in the way too, since a job has no known end."""
-    name = claim.owner.rpartition("/")[2]
+    name, now = claim.owner.rpartition("/")[2], request.start
     later = claim.start is not None and (now is None or claim.start > now)
     since = f" from {rfc3339(claim.start)} on" if later and claim.start is not None else ""
+    if project_of(claim.owner) != project_of(request.owner):
+        return f"a reservation in another project did not hold {claim.node}{since}", None
     return f"reservation {name} did not hold {claim.node}{since}", f"rmctl delete reservation/{name}"
 
 

@@ -16,12 +16,14 @@ from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.index.packing import Blend
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import PluginRun
-from rmctl.placement.request import Request, spoken
+from rmctl.placement.request import Request, spoken_to
 from rmctl.placement.wording import port_in_use, refused_by, used_exclusively
 
 if TYPE_CHECKING:
     from rmctl.placement.index.bookings import Calendar
 
+HELD_BY = "\0"
+"""In a bucket key, marks the owner that has the node to itself. Its wording depends on the project that asks."""
 MOST_ORDERS = 32
 MOST_REMEMBERED = 8192
 MOST_COUNTS = 32
@@ -137,7 +139,13 @@ class BucketIndex:
 
 
 def _exclusive_use(node: NodeView) -> str:
-    return used_exclusively(spoken(min(node.holders))) if node.holders else ""
+    return HELD_BY + min(node.holders) if node.holders else ""
+
+
+def refusal_of(key: BucketKey, request: Request) -> str:
+    """The reason that refuses every node of a bucket, as worded for this request; empty if there is none."""
+    refusal = key[0]
+    return used_exclusively(spoken_to(request, refusal[1:])) if refusal.startswith(HELD_BY) else refusal
 
 
 class ClassBuckets:

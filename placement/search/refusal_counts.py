@@ -11,10 +11,10 @@ from itertools import islice
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.context import PlanContext
 from rmctl.placement.filters import together, zone
-from rmctl.placement.index.buckets import BucketIndex, ExclusionCheck
+from rmctl.placement.index.buckets import BucketIndex, ExclusionCheck, refusal_of
 from rmctl.placement.index.classes import BucketKey, NodeClass, State
 from rmctl.placement.policy import PoolPolicy
-from rmctl.placement.request import Request
+from rmctl.placement.request import Request, project_of
 from rmctl.placement.search.ranked_classes import class_refusal
 from rmctl.placement.wording import SHARED, outside_tiers, shortage
 
@@ -40,6 +40,7 @@ class BucketReasons:
         asked, context = self.request, self._context
         return (
             asked.asked,
+            project_of(asked.owner),
             tuple(asked.labels.items()),
             (asked.tenant, asked.template, asked.override_reservation, asked.lease, asked.exclusive),
             context.zones if asked.same_zone == "hard" else None,
@@ -62,7 +63,7 @@ class BucketReasons:
     def reason_for(self, group: NodeClass, key: BucketKey) -> str | None:
         """Why the nodes of a bucket are refused; None if they are kept."""
         class_reason, late_reason = self._reasons_of_class(group)
-        return class_reason or self.shortage_reason(key) or key[0] or late_reason
+        return class_reason or self.shortage_reason(key) or refusal_of(key, self.request) or late_reason
 
     def shortage_reason(self, key: BucketKey) -> str | None:
         asked = self.request.asked
@@ -169,9 +170,10 @@ def count_each_node(
             if reason is not None:
                 counts[reason] += len(names)
                 continue
+            refused = refusal_of(key, reasons.request)
             for name in names:
                 if name not in special:
-                    text = exclusion.port_reason(name) or key[0] or late_reason or exclusion.plugin_reason(name)
+                    text = exclusion.port_reason(name) or refused or late_reason or exclusion.plugin_reason(name)
                     if text:
                         counts[text] += 1
     return counts
@@ -188,7 +190,7 @@ def _count_all(reasons: BucketReasons, bucket_index: BucketIndex) -> dict[str, i
             continue
         late_reason = reasons.late_reason(group)
         for key, names in class_buckets.buckets.items():
-            reason = reasons.shortage_reason(key) or key[0] or late_reason
+            reason = reasons.shortage_reason(key) or refusal_of(key, reasons.request) or late_reason
             if reason:
                 counts[reason] += len(names)
     return dict(+counts)
