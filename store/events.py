@@ -173,12 +173,16 @@ def list_for(
     project: str | None = None,
     limit: int = 100,
     without: Collection[str] = (),
+    within: Collection[str] | None = None,
 ) -> tuple[EventRecord, ...]:
     """The newest events, newest first, except the types in `without`.
 
     Filters by resource, by uid or by project. A project includes the resources that belong to no project.
+    `within` admits only the events of these projects, and none of the fleet.
     """
     statement = _newest.limit(limit)
+    if within is not None:
+        statement = statement.where(table.c.project.in_(sorted(within)))
     if project is not None:
         statement = statement.where(table.c.project.in_((project, "")))
     if without:

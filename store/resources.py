@@ -21,6 +21,7 @@ from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.tables import workflow_runs as runs_table
 from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import with_drafted
 from rmctl.store.errors import AlreadyExists, BeingDeleted, Conflict, NotFound
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.resource_rows import (
@@ -129,7 +130,8 @@ def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource
         if project is None
         else tx.execute(_all_in_project, {"k": kind, "p": project})
     )
-    return resource_rows.read_rows(tx, rows, partial(_read, tx))
+    stored = resource_rows.read_rows(tx, rows, partial(_read, tx))
+    return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))
 
 
 def pending_jobs(tx: Tx, pool: str) -> tuple[AnyResource, ...]:
@@ -168,6 +170,7 @@ def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None
         found = resource_rows.read_rows(tx, rows, partial(_read, tx))
         if len(found) == len(rows):
             tx.keep("labelled", name, tuple(one.ref for one in found))
+    found = with_drafted(tx, kind, found, lambda resource: resource.labels.get(key) == value)
     return tuple(r for r in found if project is None or r.project == project)
 
 

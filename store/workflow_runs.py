@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -156,14 +156,18 @@ def active_keys(tx: Tx, uid: str) -> list[str]:
     return [row.request_key for row in tx.execute(statement)]
 
 
-def list_all(tx: Tx, *, project: str = "", begins: str = "", limit: int = LISTED) -> tuple[tuple[RunRecord, ...], int]:
+def list_all(
+    tx: Tx, *, project: str = "", begins: str = "", limit: int = LISTED, projects: Collection[str] | None = None
+) -> tuple[tuple[RunRecord, ...], int]:
     """Up to `limit` runs, newest first, and the number of those left out. Finished runs are left out first.
 
-    `begins` is a prefix of their ids.
+    `begins` is a prefix of their ids. With `projects`, only runs in these projects count.
     """
     matching = table.c.run_id.startswith(begins, autoescape=True)
     if project:
         matching &= table.c.owner_project == project
+    if projects is not None:
+        matching &= table.c.owner_project.in_(sorted(projects))
     finished = table.c.state.in_(sorted(FINAL))
     statement = select(table).where(matching).order_by(finished, table.c.created_at.desc(), table.c.run_id).limit(limit)
     found = sorted(map(_record, tx.execute(statement)), key=lambda run: run.created_at, reverse=True)

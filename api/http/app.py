@@ -13,11 +13,12 @@ from starlette.responses import Response
 from rmctl.api.http import messages
 from rmctl.api.http.audit import RefusedRequests
 from rmctl.api.http.explain.why import Why
+from rmctl.api.http.guard import guarded
 from rmctl.api.http.kubernetes import access_reviews
 from rmctl.api.http.kubernetes.events import CoreEventRoutes
 from rmctl.api.http.kubernetes.nodes import CoreNodeRoutes
 from rmctl.api.http.metrics import Metrics
-from rmctl.api.http.middleware import AuthMiddleware, require_role
+from rmctl.api.http.middleware import AuthMiddleware
 from rmctl.api.http.operations import routes as operations
 from rmctl.api.http.operations.definitions import DefinitionRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
@@ -42,6 +43,10 @@ from rmctl.store.errors import StoreError
 ERRORS = (Problem, Invalid, Undefined, SourceChanged, StoreError, HTTPException)
 
 
+def _is_limited(request: Request) -> bool:
+    return request.state.caller is not None and messages.caller(request).is_limited
+
+
 def build(services: Services) -> Starlette:
     """Build the application. Call `app.state.hub.close()` before the server stops, to end all open streams."""
     threads = Threads(services.store)
@@ -53,7 +58,7 @@ def build(services: Services) -> Starlette:
     async def respond(request: Request, error: Exception) -> Response:
         problem = messages.problem_of(error)
         if is_page(request.url.path):
-            if problem.code == 403:  # most sessions only read
+            if problem.code == 403 and not _is_limited(request):  # most sessions only read
                 problem.hint = problem.hint or "rmctl open --act"
             return refused(request, problem, services.server)
         return messages.error_response(problem)
@@ -85,7 +90,7 @@ def build(services: Services) -> Starlette:
         *ResourceRoutes(services, threads, hub).routes(),
     ]
     app = Starlette(
-        routes=[require_role(route, refused_requests) for route in routes],
+        routes=[guarded(route, refused_requests) for route in routes],
         exception_handlers=dict.fromkeys(ERRORS, respond),
         lifespan=lifespan,
     )

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, TypeVar
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -20,13 +23,23 @@ from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.store.errors import Corrupt, Full, StoreError, TooLarge
 
 MAX_BODY_BYTES = 5 * 1024 * 1024
+MAX_INLINE_BYTES = 16 * 1024
 MAX_WARNINGS = 20
 JSON = "application/json"
 YAML = "application/yaml"
+T = TypeVar("T")
+_parser = ThreadPoolExecutor(1, "http-parse")
 
 
 async def body(request: Request) -> bytes:
     """The whole body. Raises a 413 problem instead of reading more than the limit."""
+    if not hasattr(request.state, "body"):
+        request.state.body = await _read_body(request)
+    received: bytes = request.state.body
+    return received
+
+
+async def _read_body(request: Request) -> bytes:
     too_large = Problem(
         413,
         "RequestEntityTooLarge",
@@ -47,11 +60,33 @@ async def body(request: Request) -> bytes:
 
 async def document(request: Request) -> Any:
     """The body as JSON, or as YAML if its media type says so. Raises a problem."""
+    media = document_media(request)
+    return await parse(await body(request), media)
+
+
+def document_media(request: Request) -> str:
+    """JSON or YAML. Raises a 415 problem."""
     media = media_type(request) or JSON
     if media not in (JSON, YAML):
         raise unsupported_media(media, (JSON, YAML))
-    read = json_yaml.load_yaml if media == YAML else json_yaml.load_json
-    return read(await body(request))
+    return media
+
+
+def load(data: bytes, media: str) -> Any:
+    """The value of a body, which is JSON unless `media` is YAML. Raises a 400 problem."""
+    return json_yaml.load_yaml(data) if media == YAML else json_yaml.load_json(data)
+
+
+async def parse(data: bytes, media: str = JSON) -> Any:
+    """Like `load`, without blocking the event loop."""
+    return await parse_with(partial(load, media=media), data)
+
+
+async def parse_with(read: Callable[[bytes], T], data: bytes) -> T:
+    """Large bodies are parsed one at a time in a thread, since the event loop also serves the agents."""
+    if len(data) <= MAX_INLINE_BYTES:
+        return read(data)
+    return await asyncio.get_running_loop().run_in_executor(_parser, read, data)
 
 
 def media_type(request: Request) -> str:

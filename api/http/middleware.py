@@ -8,12 +8,10 @@ import binascii
 import hashlib
 import hmac
 from collections.abc import Awaitable, Callable
-from functools import wraps
 
 import structlog
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
-from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rmctl.api.http import messages, roles
@@ -29,11 +27,11 @@ from rmctl.api.http.threads import Threads
 from rmctl.store.auth import api_tokens
 from rmctl.store.auth.api_tokens import Purpose
 from rmctl.store.db.transaction import Tx
+from rmctl.store.queue import hashed
 
 PROXY = b"rmctl-door"
 OWNER = Caller("owner")
 """The caller on a unix socket that does not say which user it is."""
-Endpoint = Callable[[Request], Awaitable[Response]]
 log = structlog.get_logger("rmctl.http")
 
 
@@ -153,7 +151,7 @@ class AuthMiddleware:
 
         def read(tx: Tx) -> Caller | None:
             grant = api_tokens.find(tx, secret, *purposes)
-            return None if grant is None else Caller(grant.name, grant.role)
+            return None if grant is None else Caller(grant.name, grant.role, grant.projects, hashed(secret))
 
         return await self._threads.read(read)
 
@@ -218,26 +216,6 @@ class RevocableStream:
             return True
         self._checked = now
         return await self._identify(self._scope) is not None
-
-
-def require_role(route: Route, refused_requests: RefusedRequests) -> Route:
-    """The same route for callers with the role that it needs. A route that `roles` does not list is for admins."""
-    endpoint: Endpoint = route.endpoint
-
-    @wraps(endpoint)
-    async def checked(request: Request) -> Response:
-        caller: Caller | None = request.state.caller
-        if route.path in roles.OPEN:
-            return await endpoint(request)
-        assert caller is not None
-        permission = roles.need(route.path, request.method)
-        if not roles.allows(caller, permission):
-            problem = roles.refusal(caller, permission, printable(request.path_params.get("plural", "")))
-            await refused_requests.record_known(caller, problem.message, request.method, request.url.path)
-            raise problem
-        return await endpoint(request)
-
-    return Route(route.path, checked, methods=list(route.methods) if route.methods else None)
 
 
 def is_public(path: str) -> bool:

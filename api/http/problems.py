@@ -81,6 +81,13 @@ class Problem(Exception):
         }
 
 
+class Denied(Problem):
+    """The caller's role or projects do not allow the request. The refusal is recorded in the audit log."""
+
+    def __init__(self, message: str, *, hint: str = "") -> None:
+        super().__init__(403, "Forbidden", message, hint=hint)
+
+
 def display_name(ref: Ref) -> str:
     """`bundle "ch-1"`; a job has the name that people use for it."""
     key = job_key(ref.name) if ref.kind == "job" else None
@@ -175,5 +182,8 @@ def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
         own = [replace(cause, document=index) for cause in problem.causes]
         causes += own or [Cause(problem.message, "", problem.reason, problem.hint, index)]
     first = problems[0][1]
+    denied = next((problem for _, problem in problems if isinstance(problem, Denied)), None)
+    if denied is not None:
+        return denied
     more = f" (and errors in {len(problems) - 1} more documents)" if len(problems) > 1 else ""
     return Problem(first.code, first.reason, first.message + more, ref=first.ref, causes=causes, hint=first.hint)

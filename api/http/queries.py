@@ -6,11 +6,13 @@ import base64
 import binascii
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, cast
 
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.memo import Memo
 from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.services import Caller
 from rmctl.resources.selectors import Selector, SelectorError, parse, parse_fields
 
 Validation = Literal["Strict", "Warn", "Ignore"]
@@ -30,6 +32,9 @@ class WriteOptions:
     force: bool = False
     dry_run: bool = False
     validation: Validation = "Strict"
+    caller: Caller | None = None
+    """None for writes that the server makes itself. Routes get their options from `endpoints.write_options`."""
+    memo: Memo = field(default_factory=Memo, compare=False)
 
 
 @dataclass(frozen=True)

@@ -1,11 +1,15 @@
-"""The role that each route requires, and the error for callers without it."""
+"""The access table: the role that each route requires, its reach across projects, and whether it has dry runs.
+
+`guard` enforces the table. The defaults are the restrictive ones, so a route that declares nothing is safe.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import NamedTuple
 
-from rmctl.api.http.problems import Problem
+from rmctl.api.http.problems import Denied
 from rmctl.api.http.services import Caller
 
 ROOT = "/apis/rmctl/v1"
@@ -19,105 +23,146 @@ OPEN = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{projec
 """Open to everyone who can reach a listener. The static files are public since the login error needs its style."""
 
 
+class Reach(Enum):
+    """How a route relates to projects, which decides whether a token that is limited to projects may call it."""
+
+    FLEET = auto()
+    """It concerns the whole fleet, and is closed to limited tokens."""
+    NO_PROJECT = auto()
+    """It reveals and changes nothing in any project."""
+    PATH = auto()
+    """It concerns one project: the one in the path, or else `default`."""
+    QUERY = auto()
+    """It concerns one project: the one in the query, or else `default`."""
+    FILTERED = auto()
+    """It spans projects. The route limits its results and writes to the caller's, with the functions of `projects`."""
+
+
 class Permission(NamedTuple):
-    """The role that a route requires. `verb` completes the sentence "… may not …" in the error."""
+    """The declaration of a route. `verb` completes the sentence "… may not …" in the error."""
 
     role: str
     verb: str
+    reach: Reach = Reach.FLEET
+    dry_run: bool = False
+    """Whether the route stores nothing when a request has `dryRun`. Otherwise such a request is refused."""
+    redacts: bool = False
+    """Whether the route passes nodes and pools through `projects.redact`, so that limited tokens may read them."""
+
+    def action(self, plural: str) -> str:
+        """The verb with the kind that the request is about, if there is one."""
+        return f"{self.verb.removesuffix(' this')} {plural}" if plural else self.verb
 
 
-READ = Permission("viewer", "read this")
-COLLECTION = {"GET": Permission("viewer", "list"), "POST": Permission("operator", "create")}
-RESOURCE = {
-    "GET": Permission("viewer", "get"),
-    "PUT": Permission("operator", "update"),
-    "PATCH": Permission("operator", "patch"),
-    "DELETE": Permission("operator", "delete"),
+COLLECTION = {
+    "GET": Permission("viewer", "list", Reach.FILTERED),
+    "POST": Permission("operator", "create", Reach.FILTERED, dry_run=True),
 }
-READ_ONLY = {"GET": READ}
+RESOURCE = {
+    "GET": Permission("viewer", "get", Reach.PATH, redacts=True),
+    "PUT": Permission("operator", "update", Reach.PATH, dry_run=True),
+    "PATCH": Permission("operator", "patch", Reach.PATH, dry_run=True),
+    "DELETE": Permission("operator", "delete", Reach.PATH, dry_run=True),
+}
+READ = Permission("viewer", "read this")
+UNSUPPORTED = Permission("viewer", "read this", Reach.NO_PROJECT, dry_run=True)
+"""For routes that only explain why rmctl does not support a request."""
 
 
-def action_permissions(verb: str, permission: Permission) -> dict[str, dict[str, Permission]]:
-    """The permission of an action, which is a POST to a path below its resource."""
-    paths = (f"{ROOT}/{{plural}}/{{name}}/{verb}", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/{verb}")
-    return {path: {"POST": permission} for path in paths}
+def _readable(reach: Reach, *paths: str) -> dict[str, dict[str, Permission]]:
+    return {path: {"GET": READ._replace(reach=reach)} for path in paths}
+
+
+def _below_resource(name: str) -> tuple[str, str]:
+    return f"{ROOT}/{{plural}}/{{name}}/{name}", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/{name}"
+
+
+def _action(name: str, role: str, verb: str) -> dict[str, dict[str, Permission]]:
+    """An action is a POST to a path below its resource."""
+    return {path: {"POST": Permission(role, verb, Reach.PATH)} for path in _below_resource(name)}
 
 
 PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
-    **dict.fromkeys(
-        (
-            "/", "/api", "/apis", "/apis/rmctl", ROOT, "/api/v1", "/openapi/v2", "/openapi/v3",
-            "/openapi/v3/api/v1", "/openapi/v3/apis/rmctl/v1", "/version", "/metrics",
-            "/ui", "/ui/", "/ui/moves", "/ui/fleet", "/ui/runs", "/ui/runs/{run}", "/ui/kinds", "/ui/cost",
-            "/ui/{plural}", "/ui/{kind}/{name}",
-            "/ui/job/{name}/log", "/ui/job/{name}/log/text",
-            f"{ROOT}/server", f"{ROOT}/server/authority", f"{ROOT}/server/members",
-            f"{ROOT}/definitions/{{kind}}/schema", f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs",
-            "/api/v1/events", "/api/v1/namespaces/{project}/events",
-            "/api/v1/services", "/api/v1/namespaces/{project}/services",
-            f"{ROOT}/{{plural}}/{{name}}/why", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/why",
-            f"{ROOT}/{{plural}}/{{name}}/history", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/history",
-            f"{ROOT}/jobs/{{name}}/log", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/log",
-        ),
-        READ_ONLY,
+    **_readable(
+        Reach.NO_PROJECT,
+        "/", "/api", "/apis", "/apis/rmctl", ROOT, "/api/v1", "/openapi/v2", "/openapi/v3",
+        "/openapi/v3/api/v1", "/openapi/v3/apis/rmctl/v1", "/version", f"{ROOT}/server", f"{ROOT}/server/authority",
+        "/api/v1/services", "/api/v1/namespaces/{project}/services",
     ),
-    "/ui/{kind}/{name}/{action}": dict.fromkeys(("GET", "POST"), Permission("operator", "act on this")),
-    "/ui/runs/{run}/{action}": dict.fromkeys(("GET", "POST"), Permission("admin", "control runs")),
+    **_readable(
+        Reach.FLEET,
+        "/metrics", "/ui/moves", "/ui/fleet", "/ui/cost", f"{ROOT}/server/members", f"{ROOT}/decisions/{{event}}",
+        f"{ROOT}/audit/capacity", f"{ROOT}/audit/records",
+    ),
+    **_readable(
+        Reach.FILTERED,
+        "/ui", "/ui/", "/ui/runs", "/ui/runs/{run}", "/ui/kinds", "/ui/{plural}",
+        f"{ROOT}/events", f"{ROOT}/effects", f"{ROOT}/queue", f"{ROOT}/runs",
+        "/api/v1/events", "/api/v1/namespaces/{project}/events",
+    ),
+    **_readable(
+        Reach.QUERY,
+        "/ui/{kind}/{name}", "/ui/job/{name}/log", "/ui/job/{name}/log/text", f"{ROOT}/definitions/{{kind}}/schema",
+    ),
+    **_readable(
+        Reach.PATH,
+        *_below_resource("why"), *_below_resource("history"),
+        f"{ROOT}/jobs/{{name}}/log", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/log",
+    ),
+    "/ui/{kind}/{name}/{action}": dict.fromkeys(("GET", "POST"), Permission("operator", "act on this", Reach.QUERY)),
+    "/ui/runs/{run}/{action}": dict.fromkeys(("GET", "POST"), Permission("admin", "control runs", Reach.FILTERED)),
     "/ui/server/{action}": dict.fromkeys(("GET", "POST"), Permission("admin", "pause the server")),
     f"{ROOT}/{{plural}}": COLLECTION,
     f"{ROOT}/namespaces/{{project}}/{{plural}}": COLLECTION,
     f"{ROOT}/{{plural}}/{{name}}": RESOURCE,
     f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}": RESOURCE,
-    f"{ROOT}/batch": {"POST": Permission("operator", "apply")},
-    f"{ROOT}/plan": {"POST": Permission("viewer", "plan")},
-    f"{ROOT}/undo": {"POST": Permission("operator", "undo changes")},
-    f"{ROOT}/decisions/{{event}}": READ_ONLY,
-    "/api/v1/nodes": {"GET": READ, **dict.fromkeys(("POST", "PUT", "DELETE"), READ)},
+    f"{ROOT}/batch": {"POST": Permission("operator", "apply", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/plan": {"POST": Permission("viewer", "plan", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/undo": {"POST": Permission("operator", "undo changes", Reach.FILTERED, dry_run=True)},
+    "/api/v1/nodes": {"GET": READ, **dict.fromkeys(("POST", "PUT", "DELETE"), UNSUPPORTED)},
     "/api/v1/nodes/{name}": {
         "GET": READ,
-        "PATCH": Permission("operator", "cordon"),
-        **dict.fromkeys(("POST", "PUT", "DELETE"), READ),
+        "PATCH": Permission("operator", "cordon", dry_run=True),
+        **dict.fromkeys(("POST", "PUT", "DELETE"), UNSUPPORTED),
     },
     **dict.fromkeys(
         (
             "/api/v1/pods", "/api/v1/namespaces/{project}/pods", "/api/v1/namespaces/{project}/pods/{name}",
             "/api/v1/namespaces", "/api/v1/namespaces/{project}",
         ),
-        dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), READ),
+        dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
-    **action_permissions("reconcile", Permission("operator", "reconcile")),
-    **action_permissions("removal", Permission("admin", "force the removal of")),
-    **action_permissions("exec", Permission("admin", "run commands in")),
-    f"{ROOT}/nodes/drain": {"POST": Permission("operator", "drain nodes")},
+    **_action("reconcile", "operator", "reconcile"),
+    **_action("removal", "admin", "force the removal of"),
+    **_action("exec", "admin", "run commands in"),
+    f"{ROOT}/nodes/drain": {"POST": Permission("operator", "drain nodes", dry_run=True)},
     f"{ROOT}/nodes/interrupt": {"POST": Permission("operator", "interrupt nodes")},
-    f"{ROOT}/nodes/uncordon": {"POST": Permission("operator", "uncordon nodes")},
-    f"{ROOT}/runs/control": {"POST": Permission("admin", "control runs")},
+    f"{ROOT}/nodes/uncordon": {"POST": Permission("operator", "uncordon nodes", dry_run=True)},
+    f"{ROOT}/runs/control": {"POST": Permission("admin", "control runs", Reach.FILTERED)},
     f"{ROOT}/definitions/workbench": {"POST": Permission("admin", "run definitions")},
     f"{ROOT}/effects/resolve": {"POST": Permission("admin", "resolve effects")},
     f"{ROOT}/queue/rebuild": {"POST": Permission("admin", "rebuild the queue")},
-    f"{ROOT}/server/hold": {"GET": READ, "POST": Permission("admin", "hold effects")},
+    f"{ROOT}/server/hold": {"GET": READ._replace(reach=Reach.NO_PROJECT), "POST": Permission("admin", "hold effects")},
     f"{ROOT}/server/resume": {"POST": Permission("admin", "resume effects")},
-    f"{ROOT}/audit/capacity": READ_ONLY,
-    f"{ROOT}/audit/records": READ_ONLY,
     f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "make backups")},
     f"{ROOT}/backup/kept": {"POST": Permission("admin", "make backups")},
-    SECRETS: {"GET": Permission("operator", "list secrets")},
-    f"{SECRETS}/{{name}}": {"DELETE": Permission("operator", "delete secrets")},
+    SECRETS: {"GET": Permission("operator", "list secrets", Reach.PATH)},
+    f"{SECRETS}/{{name}}": {"DELETE": Permission("operator", "delete secrets", Reach.PATH)},
     f"{SECRETS}/{{name}}/{{key}}": {
-        "PUT": Permission("operator", "set secrets"),
-        "DELETE": Permission("operator", "delete secrets"),
+        "PUT": Permission("operator", "set secrets", Reach.PATH),
+        "DELETE": Permission("operator", "delete secrets", Reach.PATH),
     },
     f"{ROOT}/diagnosis": {"GET": Permission("admin", "diagnose the server")},
     f"{ROOT}/server/stop": {"POST": Permission("admin", "stop the server")},
     f"{ROOT}/tokens": {"POST": Permission("admin", "issue join tokens")},
     f"{ROOT}/tokens/users": {"GET": Permission("admin", "list tokens"), "POST": Permission("admin", "issue tokens")},
     f"{ROOT}/tokens/users/{{name}}": {"DELETE": Permission("admin", "revoke tokens")},
-    **dict.fromkeys(
-        (f"{ROOT}/{{plural}}/{{name}}/scale", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/scale"),
-        dict.fromkeys(("GET", "PUT", "PATCH"), READ),
-    ),
-    **{path: {"POST": Permission("viewer", "review access")} for path in (ACCESS_REVIEWS, RULES_REVIEWS, USER_REVIEWS)},
-    f"{ROOT}/tokens/pages": {"POST": Permission("viewer", "open the web pages")},
+    **dict.fromkeys(_below_resource("scale"), dict.fromkeys(("GET", "PUT", "PATCH"), UNSUPPORTED)),
+    **{
+        path: {"POST": Permission("viewer", "review access", Reach.NO_PROJECT, dry_run=True)}
+        for path in (ACCESS_REVIEWS, RULES_REVIEWS, USER_REVIEWS)
+    },
+    f"{ROOT}/tokens/pages": {"POST": Permission("viewer", "open the web pages", Reach.NO_PROJECT)},
 }  # fmt: skip
 UNLISTED = Permission("admin", "use this")
 """Of a route that is missing from the table."""
@@ -133,9 +178,7 @@ def allows(caller: Caller, permission: Permission) -> bool:
     return caller.role in ROLES and ROLES.index(caller.role) >= ROLES.index(permission.role)
 
 
-def refusal(caller: Caller, permission: Permission, plural: str = "") -> Problem:
-    """The error for a missing permission; `plural` is the kind that the request is about."""
-    verb = f"{permission.verb.removesuffix(' this')} {plural}" if plural else permission.verb
-    return Problem(
-        403, "Forbidden", f'{caller.role} "{caller.name}" may not {verb}: this requires the role {permission.role}'
-    )
+def refusal(caller: Caller, permission: Permission, plural: str = "") -> Denied:
+    """The error for a missing role; `plural` is the kind that the request is about."""
+    action = permission.action(plural)
+    return Denied(f'{caller.role} "{caller.name}" may not {action}: this requires the role {permission.role}')

@@ -51,16 +51,28 @@ class Caller:
 
     name: str
     role: str = "admin"
+    projects: frozenset[str] | None = None
+    """The projects that the caller is limited to; None for the whole fleet."""
+    credential: str | None = None
+    """The hash of the stored token or certificate behind the request: the parent of credentials derived from it."""
+
+    @property
+    def is_limited(self) -> bool:
+        return self.projects is not None
+
+    def sees(self, project: str) -> bool:
+        """Fleet-wide resources have the empty project, which no limited caller has."""
+        return self.projects is None or project in self.projects
 
 
 Explainer = Callable[[Tx, Job], Explanation | None]
 """Explains why a job waits, by the current fleet; None if there is nothing to explain."""
 Executor = Callable[[str, ExecJob | ReadOutput, float], Answer]
 """(node, command, seconds) to the answer; blocks until the node answers or the seconds have passed."""
-Scratch = Callable[[Tx, Sequence[Bundle]], PlannedFleet]
-"""Makes a copy of the fleet, on which the previews of one request claim capacity one after the other.
+Scratch = Callable[[Tx, Sequence[Bundle], FleetView], PlannedFleet]
+"""Prepares a copy of the fleet, on which the previews of one request claim capacity one after the other.
 
-The copy lacks the claims that the changed bundles give back.
+It removes the claims that the changed bundles give back.
 """
 Planner = Callable[[Tx, Bundle, bool, PlannedFleet], Sequence[Preview]]
 """(transaction, bundle, whether to trace, copy of the fleet) to the place of each of its jobs."""
@@ -100,8 +112,8 @@ def _no_spares(_tx: Tx, _spares: SparePool, _scratch: PlannedFleet) -> str:
     return ""
 
 
-def _no_scratch(_tx: Tx, _bundles: Sequence[Bundle]) -> PlannedFleet:
-    return PlannedFleet(FleetView())
+def _no_scratch(_tx: Tx, _bundles: Sequence[Bundle], view: FleetView) -> PlannedFleet:
+    return PlannedFleet(view)
 
 
 def _no_plan(_tx: Tx, _bundle: Bundle, _traced: bool, _scratch: PlannedFleet) -> Sequence[Preview]:
@@ -132,6 +144,7 @@ class Services:
     tokens: Mapping[str, Caller] = field(default_factory=dict)
     """Bearer tokens of the settings; the unix socket needs none."""
     explain: Explainer = _no_explanation
+    copy_fleet: Callable[[], FleetView] = FleetView
     scratch: Scratch = _no_scratch
     plan: Planner = _no_plan
     criteria: Sequence[str] = ()

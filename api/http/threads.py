@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import time
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
+from rmctl.api.http.problems import Problem
+from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import Failed, ReadOnly
+from rmctl.store.draft import Draft
+from rmctl.store.errors import Failed
 from rmctl.store.store import Store
 
 T = TypeVar("T")
@@ -20,14 +26,63 @@ MAX_ATTEMPTS = 5
 RETRY_SECONDS = 1.0
 WRITERS = 32
 """Writer threads only wait for the group commit; many of them share one transaction."""
+DRAFT_THREADS = 2
+MAX_DRY_RUNS = 64
+DRAFT_SECONDS = 50.0
+"""Includes the wait for a thread. Clients give up after 60 seconds."""
+SLICE_SECONDS = 0.02
+YIELD_SECONDS = 0.25
 
 
-class _RolledBack(Exception):
-    """Carries the result of a dry run out of its transaction, which is rolled back."""
+class _Pacer:
+    """The checkpoint of a draft: it gives way to the writer, and enforces the deadline of the request."""
 
-    def __init__(self, result: object) -> None:
-        super().__init__("dry run")
-        self.result = result
+    def __init__(self, store: Store, is_closed: Callable[[], bool]) -> None:
+        self._store = store
+        self._is_closed = is_closed
+        self._deadline = time.monotonic() + DRAFT_SECONDS
+        self._slice_ends = 0.0
+
+    def __call__(self) -> None:
+        now = time.monotonic()
+        if now < self._slice_ends:
+            return
+        if self._is_closed():
+            raise Stopped
+        if now > self._deadline:
+            message = f"the request could not be evaluated within {DRAFT_SECONDS:g} s; nothing was changed"
+            raise Problem(504, "Timeout", message, hint="split the documents over several requests, or retry later")
+        # Each statement of the writer releases the GIL, and would have to win it back from this CPU-bound thread.
+        if self._slice_ends and self._store.publishing.acquire(timeout=YIELD_SECONDS):
+            self._store.publishing.release()
+        self._slice_ends = time.monotonic() + SLICE_SECONDS
+
+
+class _DraftPool:
+    """Runs drafts on a few threads. `pending` counts those that are running or waiting."""
+
+    def __init__(self, store: Store, name: str) -> None:
+        self._store = store
+        self._threads = ThreadPoolExecutor(DRAFT_THREADS, name)
+        self.pending = 0
+        self._closed = False
+
+    async def run(self, fn: Callable[[Tx], T]) -> T:
+        draft = partial(self._draft, _Pacer(self._store, lambda: self._closed))
+        self.pending += 1
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._threads, _write_resolved, draft, fn)
+        finally:
+            self.pending -= 1
+
+    def _draft(self, pacer: _Pacer, fn: Callable[[Tx], T]) -> T:
+        pacer()
+        with self._store.read() as snapshot:
+            return fn(Draft(snapshot, lambda: str(uuid.uuid4()), pacer))
+
+    def close(self) -> None:
+        self._closed = True
+        self._threads.shutdown(wait=False, cancel_futures=True)
 
 
 class Threads:
@@ -41,6 +96,9 @@ class Threads:
         self._store = store
         self._readers = ThreadPoolExecutor(READERS, "http-read")
         self._writers = ThreadPoolExecutor(WRITERS, "http-write")
+        self._dry_runs = _DraftPool(store, "http-plan")
+        self._rehearsals = _DraftPool(store, "http-rehearse")
+        """Separate from the dry runs, so that viewers cannot delay real writes."""
 
     async def read(self, fn: Callable[[Tx], T]) -> T:
         def snapshot() -> T:
@@ -49,32 +107,26 @@ class Threads:
 
         return await asyncio.get_running_loop().run_in_executor(self._readers, snapshot)
 
-    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, try_first: bool = False) -> T:
-        """Run `fn` in a transaction of the writer; a dry run is rolled back.
+    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
+        """Run `fn` in a transaction of the writer. A dry run uses a `Draft` instead, and never involves the writer.
 
-        With `try_first`, `fn` runs in a read-only snapshot before, up to its first write. A request that is refused
-        there never takes the write lock.
+        With `rehearse`, `fn` runs on a draft first. A request that is refused there never takes the write lock, and one
+        that passes has its validation cached (see `memo.py`).
         """
-        if try_first:
-            with suppress(ReadOnly, Unresolved):
-                await self.read(fn)
-        write = self._dry_run if dry_run else self._store.write
-        return await asyncio.get_running_loop().run_in_executor(self._writers, _write_resolved, write, fn)
+        if dry_run:
+            if self._dry_runs.pending >= MAX_DRY_RUNS:  # each holds its documents in memory
+                message = f"{MAX_DRY_RUNS} plans and dry runs are already in progress"
+                raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
+            return await self._dry_runs.run(fn)
+        if rehearse:
+            await self._rehearsals.run(fn)
+        return await asyncio.get_running_loop().run_in_executor(self._writers, _write_resolved, self._store.write, fn)
 
     def close(self) -> None:
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writers.shutdown(wait=False, cancel_futures=True)
-
-    def _dry_run(self, fn: Callable[[Tx], T]) -> T:
-        def run(tx: Tx) -> None:
-            raise _RolledBack(fn(tx))
-
-        try:
-            self._store.write(run)
-        except _RolledBack as rolled_back:
-            result: T = rolled_back.result  # type: ignore[assignment]
-            return result
-        raise AssertionError("a dry run always rolls back")
+        self._dry_runs.close()
+        self._rehearsals.close()
 
 
 def _write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:

@@ -36,10 +36,13 @@ app.callback()(lambda: None)
 
 @app.command("token")
 def token(context: typer.Context, name: Name, role: Role, ttl: Lifetime = "") -> int:
-    """Create and print an API token. The user's previous token stops working."""
+    """Create and print an API token. The user's previous token stops working.
+
+    With -p PROJECT, which can be repeated, the token is limited to those projects.
+    """
     session: Session = context.obj
     form = session.output("json")
-    answer = _issue(session, name, role, ttl)
+    answer = _issue(session, name, role, ttl, _named_projects(session))
     if form:
         emit_json(answer)
     else:
@@ -55,12 +58,15 @@ def certificate(
     to: Annotated[Path, typer.Option("--to", metavar="FILE", help="file to write; must not exist")],
     ttl: Annotated[str, typer.Option("--ttl", metavar="DURATION", help="lifetime [default: one year]")] = "",
 ) -> int:
-    """Create a client certificate, and write it with its key to a file that only you can read."""
+    """Create a client certificate, and write it with its key to a file that only you can read.
+
+    With -p PROJECT, which can be repeated, the certificate is limited to those projects.
+    """
     session: Session = context.obj
     session.output()
     if to.exists():
         raise UsageProblem(f"{to}: already exists")
-    answer = _issue(session, name, role, ttl, certificate=True)
+    answer = _issue(session, name, role, ttl, _named_projects(session), certificate=True)
     write_private(to, answer["key"] + answer["certificate"])
     out(f"certificate and key of {safe(name)} ({role}) written to {to}")
     return 0
@@ -83,7 +89,11 @@ def users(context: typer.Context) -> int:
         (one["name"], one["role"], one["shows"], age(world.since(one["createdAt"]) or 0), one.get("expiresAt", "-"))
         for one in answer["items"]
     ]
-    out_lines(lines([("NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"), *rows]))
+    table: list[tuple[str, ...]] = [("NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"), *rows]
+    if any("projects" in one for one in answer["items"]):
+        column = ["PROJECTS", *(",".join(one.get("projects", ["<all>"])) for one in answer["items"])]
+        table = [(*row, cell) for row, cell in zip(table, column, strict=True)]
+    out_lines(lines(table))
     return 0
 
 
@@ -112,15 +122,21 @@ def kubeconfig(
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="name of the user")] = "kubectl",
     role: Role = "admin",
     ttl: Lifetime = "",
+    limited: Annotated[bool, typer.Option("--limited", help="limit the token to the projects given with -p")] = False,
 ) -> int:
     """Print a kubeconfig with a new token. The user's previous token, and a kubeconfig with it, stop working."""
     session: Session = context.obj
     session.output()
+    projects = _named_projects(session)
+    if limited and not projects:
+        raise UsageProblem("--limited: requires at least one -p PROJECT")
     listener = _tcp_address(session)
-    answer = _issue(session, name, role, ttl)
+    answer = _issue(session, name, role, ttl, projects if limited else [])
     text = _kubeconfig(listener, name, str(answer["token"]), _authority(session), session.project)
     out_lines(text.splitlines())
     say("It contains a token: store it in a file that only you can read.")
+    if projects and not limited:
+        say("The token is valid for all projects: -p only sets the default namespace. Add --limited to limit it.")
     if answer.get("replaced"):
         say(f"The previous token of {safe(name)} has stopped working, and so has a kubeconfig with it.")
         say("To keep one kubeconfig for each machine, give each a name of its own with --name.")
@@ -260,8 +276,18 @@ def _kubeconfig(listener: str, user: str, token: str, authority: str, project: s
     )
 
 
-def _issue(session: Session, name: str, role: str, ttl: str, *, certificate: bool = False) -> dict[str, Any]:
+def _named_projects(session: Session) -> list[str]:
+    """The projects on the command line. The default project of a context does not limit a new token."""
+    flags = session.flags
+    return [] if flags.project is None else [*flags.earlier_projects, flags.project]
+
+
+def _issue(
+    session: Session, name: str, role: str, ttl: str, projects: list[str], *, certificate: bool = False
+) -> dict[str, Any]:
     body: dict[str, Any] = {"name": name, "role": role, "certificate": certificate}
+    if projects:
+        body["projects"] = projects
     if ttl:
         body["ttlSeconds"] = seconds(ttl, "--ttl")
     return session.client.send("POST", paths.USERS, body)

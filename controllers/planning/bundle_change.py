@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.bundle.jobs import wanted_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.planning.purchases import PlannedFleet
+from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.placement import FleetView
@@ -58,9 +59,12 @@ def read_change(reader: SnapshotReader, bundle: Bundle) -> BundleChange:
     return BundleChange(expected, jobs, plan_rollout(bundle, expected, documents, jobs, reader.now).held)
 
 
-def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet) -> PlannedFleet:
-    """A copy of the fleet without the claims that these bundles, changed in `tx`, give back before they place."""
-    reader, view = SnapshotReader(tx, fleet, 0.0), fleet.scratch()
+def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:
+    """A copy of the fleet without the claims that these bundles, changed in `tx`, give back before they place.
+
+    `view` is a copy of the fleet that was taken together with the snapshot of `tx`. By default one is taken now.
+    """
+    reader, view = PlanReader(tx, fleet), fleet.scratch() if view is None else view
     for bundle in bundles:
         for job in read_change(reader, bundle).released_at_once():
             release(reader, job, view)

@@ -11,7 +11,8 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, policy_of, request_for
 from rmctl.controllers.planning.bundle_change import BundleChange, read_change, release
-from rmctl.controllers.planning.purchases import PlannedFleet
+from rmctl.controllers.planning.purchases import Advice, PlannedFleet
+from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
@@ -134,12 +135,14 @@ def preview(
 
     `planned` is from `fleet_after`. Jobs that the rollout restarts last keep their claims until the others are placed.
     """
-    reader = SnapshotReader(tx, fleet, 0.0)
+    reader = PlanReader(tx, fleet)
     change = read_change(reader, bundle)
     active = [made for made in change.expected if _active(change, made)]
     last = [made for made in active if made.key.wire in change.held]
     placed = {
-        made.key: _placed(reader, bundle, made, change, planned, traced=traced) for made in active if made not in last
+        made.key: _placed(reader, bundle, made, change, planned, traced=traced)
+        for made in active
+        if made.key.wire not in change.held
     }
     for made in last:
         release(reader, change.jobs[made.key.wire], planned.view)
@@ -228,11 +231,24 @@ def _placed(
                 name, chosen, tier, sentence(done), answer, tree=told, reservation=within, drawn=lots, pulls=pulls
             )
         case _:
-            help_ = tuple(map(_suggested, would_fit(request, view, policy)))
-            missing = _missing(request, view, policy)
-            said = sentence(done) + own_ports(request, view)
-            said += own_reservations(request, view, policy) + no_machines(request, view, policy)
-            return Preview(name, None, None, said, would_fit=help_, tree=told, missing=missing)
+            said, help_, missing = _advice(request, policy, planned, is_new=job is None)
+            return Preview(name, None, None, sentence(done) + said, would_fit=help_, tree=told, missing=missing)
+
+
+def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_new: bool) -> Advice:
+    """For an unschedulable job: the rest of its sentence, what would help, and the missing capabilities.
+
+    Finding it takes several trial placements, so new jobs that differ only in their names share the result.
+    """
+    view = planned.view
+    is_anonymous = is_new and not policy.plugins and not view.held_for(request.holders)
+    question = (replace(request, owner="", job="", holders=frozenset()), policy) if is_anonymous else None
+    if question is not None and planned.advice is not None and planned.advice[:2] == (view.revision, question):
+        return planned.advice[2]
+    help_ = tuple(map(_suggested, would_fit(request, view, policy)))
+    said = own_ports(request, view) + own_reservations(request, view, policy) + no_machines(request, view, policy)
+    planned.advice = (view.revision, question, (said, help_, _missing(request, view, policy)))
+    return planned.advice[2]
 
 
 def _scheduled(name: str, spec: JobSpec, job: Job | None, pool: Pool, found: Plan, *, now: float, tree: str) -> Preview:

@@ -13,6 +13,8 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.records.machine import NewMachine
 
+Advice = tuple[str, tuple[str, ...], tuple[str, ...]]
+
 
 @dataclass
 class Purchase:
@@ -48,6 +50,8 @@ class PlannedFleet:
     """By the name of the node, which no real node can have."""
     budgets: dict[str, Budget] = field(default_factory=dict)
     """Of the pools that would buy machines."""
+    advice: tuple[int, object, Advice] | None = None
+    """The advice for the last unschedulable job, after the revision of `view` and the request that it holds for."""
 
     def buy(self, pool: Pool, answer: Provision, request: Request, reader: SnapshotReader) -> Placed:
         """Add the machine that the placer asks for. Returns the place of the job on it."""

@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.reservation.requests import (
 )
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import policy_of
+from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet, claim_of
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request
@@ -38,7 +39,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
     For a gang the candidates are the members of the best choice. A booked reservation keeps its place if it still fits.
     The best candidate is claimed on `scratch`, a copy of the view. Nothing is drawn at random.
     """
-    reader = SnapshotReader(tx, fleet, 0.0)
+    reader = PlanReader(tx, fleet)
     pool = reader.find(Ref("pool", resource.spec.pool))
     if not isinstance(pool, Pool):
         return _no(missing_pool(resource.spec.pool, "reservation"))

@@ -8,6 +8,7 @@ from rmctl.controllers.kinds.node_service import VERSION_LABEL, NodeServiceContr
 from rmctl.controllers.placement_requests import policy_of, request_for
 from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.planning.purchases import PlannedFleet
+from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.service_jobs import document_on, expand_service
@@ -21,7 +22,7 @@ from rmctl.store.db.transaction import Tx
 
 def preview_service(tx: Tx, service: NodeService, fleet: Fleet, planned: PlannedFleet) -> tuple[Preview, ...]:
     """The job on each node, in the order of the nodes. One that is restarted gives its capacity back first."""
-    return tuple(_previews(SnapshotReader(tx, fleet, 0.0), service, planned))
+    return tuple(_previews(PlanReader(tx, fleet), service, planned))
 
 
 def _previews(reader: SnapshotReader, service: NodeService, planned: PlannedFleet) -> Iterator[Preview]:

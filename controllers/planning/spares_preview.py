@@ -7,15 +7,15 @@ from dataclasses import replace
 from rmctl.controllers.kinds.spare_pool import orders
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.planning.purchases import PlannedFleet
+from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.store.db.transaction import Tx
 
 
 def buy_spares(tx: Tx, spares: SparePool, fleet: Fleet, planned: PlannedFleet) -> str:
     """Add the machines for the missing spares to `planned`. Returns why these are fewer than are missing, or ""."""
-    reader = SnapshotReader(tx, fleet, 0.0)
+    reader = PlanReader(tx, fleet)
     view = SparePoolController().observe(spares, reader)
     pool = view.market.pool
     tier = None if pool is None else pool.spec.elastic_tier

@@ -10,9 +10,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route, compile_path
 
-from rmctl.api.http import messages, roles
+from rmctl.api.http import guard, messages, roles
 from rmctl.api.http.kubernetes.discovery import JOB_VERBS
-from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.problems import Denied, Problem, bad_request
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.registry import all_kinds
@@ -47,6 +47,7 @@ RESOURCE = {1: "namespace", 2: "verb", 3: "group", 4: "version", 5: "resource", 
 NON_RESOURCE = {1: "path", 2: "verb"}
 REVIEW = {2: ("spec", {1: ("resourceAttributes", RESOURCE), 2: ("nonResourceAttributes", NON_RESOURCE)})}
 """The fields of a SelfSubjectAccessReview by number: the name of a text, or the name and fields of a message."""
+RULES_REVIEW = {2: ("spec", {1: "namespace"})}
 
 
 def routes() -> list[Route]:
@@ -84,12 +85,23 @@ def check_access(caller: Caller, spec: Mapping[str, Any]) -> tuple[bool, str]:
 
 
 async def review_rules(request: Request) -> Response:
-    """All rights of the caller. The namespace in the request does not matter, since a role is valid in all of them."""
+    """All rights of the caller. The namespace in the request matters only if the caller is limited to projects."""
     await messages.body(request)
     caller = messages.caller(request)
-    status = {"resourceRules": _resource_rules(caller), "nonResourceRules": _path_rules(caller), "incomplete": False}
+    rules = _resource_rules(caller, await _reviewed_namespace(request) if caller.is_limited else "")
+    status = {"resourceRules": rules, "nonResourceRules": _path_rules(caller), "incomplete": False}
     header = {"kind": "SelfSubjectRulesReview", "apiVersion": "authorization.k8s.io/v1", "metadata": {}}
     return messages.json_response({**header, "spec": {}, "status": status}, 201)
+
+
+async def _reviewed_namespace(request: Request) -> str:
+    binary = messages.media_type(request) == MEDIA
+    document = parse_review(await messages.body(request), RULES_REVIEW) if binary else await messages.document(request)
+    match document:
+        case {"spec": {"namespace": str(namespace)}}:
+            return namespace
+        case _:
+            return ""
 
 
 async def review_user(request: Request) -> Response:
@@ -101,13 +113,13 @@ async def review_user(request: Request) -> Response:
     )
 
 
-def _resource_rules(caller: Caller) -> list[Document]:
+def _resource_rules(caller: Caller, namespace: str) -> list[Document]:
     """One rule for each set of kinds with the same verbs."""
     checked = [("rmctl", kind.plural, "") for kind in all_kinds()] + [("rmctl", "secrets", "")]
     checked += [("rmctl", "jobs", subresource) for subresource in SUBRESOURCES] + [("", plural, "") for plural in CORE]
     found: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for group, plural, subresource in checked:
-        attributes = {"group": group, "resource": plural, "subresource": subresource}
+        attributes = {"group": group, "resource": plural, "subresource": subresource, "namespace": namespace}
         verbs = tuple(verb for verb in METHODS if _check_resource(caller, {**attributes, "verb": verb})[0])
         if verbs:
             found.setdefault((group, verbs), []).append(f"{plural}/{subresource}" if subresource else plural)
@@ -120,7 +132,7 @@ def _path_rules(caller: Caller) -> list[Document]:
     for path, methods in roles.PERMISSIONS.items():
         if any(part in path for part in ("{plural}", "/jobs/", "/secrets", "/api/v1/", "/scale")):
             continue
-        verbs = tuple(method.lower() for method in methods if roles.allows(caller, roles.need(path, method)))
+        verbs = tuple(method.lower() for method in methods if _check_route(caller, path, method, {})[0])
         if verbs:
             found.setdefault(verbs, []).append(path)
     return [
@@ -145,10 +157,10 @@ def _check_resource(caller: Caller, attributes: Mapping[str, str]) -> tuple[bool
     method = METHODS.get(verb)
     if method is None:
         return False, f"there is no verb {verb}"
-    subresource = attributes.get("subresource", "")
+    subresource, project = attributes.get("subresource", ""), attributes.get("namespace", "")
     path = f"{roles.ROOT}/{{plural}}" + ("" if verb in COLLECTION_VERBS and not subresource else "/{name}")
     if plural == "secrets" and not subresource:
-        return _check_secrets(caller, verb)
+        return _check_secrets(caller, verb, project)
     if group == "" and plural in CORE and not subresource:
         verbs, otherwise = CORE[plural]
         if verb not in verbs:
@@ -162,21 +174,23 @@ def _check_resource(caller: Caller, attributes: Mapping[str, str]) -> tuple[bool
     job = group == "rmctl" and plural == "jobs" and not subresource
     if method not in roles.PERMISSIONS.get(path, {}) or (job and verb not in JOB_VERBS):
         return False, f"{plural} do not support {verb}"
-    return _check_route(caller, path, method, plural)
+    if caller.is_limited and verb == "create" and not subresource:  # the body of the request names the project
+        path, method = f"{path}/{{name}}", "PUT"
+    return _check_route(caller, path, method, {"plural": plural, "project": project})
 
 
 def _is_served(plural: str) -> bool:
     return any(kind.plural == plural for kind in all_kinds())
 
 
-def _check_secrets(caller: Caller, verb: str) -> tuple[bool, str]:
+def _check_secrets(caller: Caller, verb: str, project: str) -> tuple[bool, str]:
     if verb in ("get", "watch"):
         return False, "the values of secrets cannot be read"
     path, method = {
         "list": (roles.SECRETS, "GET"),
         "delete": (f"{roles.SECRETS}/{{name}}", "DELETE"),
     }.get(verb, (f"{roles.SECRETS}/{{name}}/{{key}}", "PUT"))
-    return _check_route(caller, path, method, "")
+    return _check_route(caller, path, method, {"project": project})
 
 
 def _check_path(caller: Caller, path: str, verb: str) -> tuple[bool, str]:
@@ -186,33 +200,34 @@ def _check_path(caller: Caller, path: str, verb: str) -> tuple[bool, str]:
     if method == "GET" and any(compile_path(template)[0].match(path) for template in roles.OPEN):
         return True, ""
     for template, methods in roles.PERMISSIONS.items():
-        if compile_path(template)[0].match(path) and method in methods:
-            return _check_route(caller, template, method, "")
+        if (found := compile_path(template)[0].match(path)) and method in methods:
+            return _check_route(caller, template, method, found.groupdict())
     return False, "there is nothing at this path"
 
 
 def _check_everything(caller: Caller) -> tuple[bool, str]:
     permission = roles.Permission("admin", "do everything")
-    return _check_permission(caller, permission, "")
+    return _check_permission(caller, permission, {})
 
 
-def _check_route(caller: Caller, path: str, method: str, plural: str) -> tuple[bool, str]:
-    return _check_permission(caller, roles.need(path, method), plural)
+def _check_route(caller: Caller, path: str, method: str, parameters: Mapping[str, str]) -> tuple[bool, str]:
+    return _check_permission(caller, roles.need(path, method), parameters)
 
 
-def _check_permission(caller: Caller, permission: roles.Permission, plural: str) -> tuple[bool, str]:
-    if roles.allows(caller, permission):
-        return True, ""
-    problem: Problem = roles.refusal(caller, permission, plural)
-    return False, problem.message
+def _check_permission(caller: Caller, permission: roles.Permission, parameters: Mapping[str, str]) -> tuple[bool, str]:
+    try:
+        guard.authorize(caller, permission, parameters, {})
+    except Denied as denied:
+        return False, denied.message
+    return True, ""
 
 
-def parse_review(data: bytes) -> Document:
-    """Parse a SelfSubjectAccessReview from Kubernetes protobuf. Raises a 400 problem."""
+def parse_review(data: bytes, fields: Mapping[int, Any] = REVIEW) -> Document:
+    """Parse a review from Kubernetes protobuf. Raises a 400 problem."""
     if not data.startswith(MAGIC):
         raise bad_request("the body is not Kubernetes protobuf")
     try:
-        return _message(_fields(data[len(MAGIC) :]).get(RAW, b""), REVIEW)
+        return _message(_fields(data[len(MAGIC) :]).get(RAW, b""), fields)
     except (IndexError, UnicodeDecodeError):
         raise bad_request("the body is not Kubernetes protobuf") from None
 

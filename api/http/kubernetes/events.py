@@ -63,7 +63,7 @@ class CoreEventRoutes:
         except SelectorError as error:
             raise bad_request(str(error)) from None
         limit = min(queries.number(query, "limit") or MAX_EVENTS, MAX_EVENTS)
-        ref = _selected_ref(fields, project)
+        ref, caller = _selected_ref(fields, project), messages.caller(request)
         as_table = tables.accepts_table(request.headers.get("accept", ""))
         include = included_objects(request)
 
@@ -82,14 +82,14 @@ class CoreEventRoutes:
             lines = self._records.stream_events(
                 [],
                 position,
-                Scope(ref, project=project),
+                Scope(caller, ref, project=project),
                 float(seconds) if seconds else None,
                 shape=lambda document: None if (event := select(document)) is None else shape(event),
             )
             return StreamingResponse(lines, media_type=messages.JSON)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
-            found = events.list_for(tx, ref, project=None if ref else project, limit=limit)
+            found = events.list_for(tx, ref, project=None if ref else project, limit=limit, within=caller.projects)
             selected = map(select, map(event_document, reversed(found)))
             return [event for event in selected if event is not None], changes.head(tx)
 

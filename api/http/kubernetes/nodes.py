@@ -10,7 +10,6 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, messages, queries
 from rmctl.api.http.envelope import Submission
-from rmctl.api.http.json_yaml import load_json
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import lists, patches, tables, watches, writes
@@ -143,7 +142,7 @@ class CoreNodeRoutes:
         if media not in (patches.MERGE, patches.STRATEGIC, patches.JSON):
             raise queries.unsupported_media(media, (patches.MERGE, patches.STRATEGIC, patches.JSON))
         caller = messages.caller(request)
-        patch = node_patch(patches.read_change(media, load_json(await messages.body(request))))
+        patch = node_patch(patches.read_change(media, await messages.parse(await messages.body(request))))
 
         def patch_and_audit(tx: Tx) -> Document:
             try:

@@ -54,17 +54,19 @@ class JoinTokenRoutes:
         raw = self._services.token()
         caller = messages.caller(request)
 
-        def issue(tx: Tx) -> bool:
-            """Returns whether the node exists, so that its agent would be replaced."""
+        def issue(tx: Tx) -> tuple[float, bool]:
+            """Returns when the token expires, and whether the node exists, so that its agent would be replaced."""
             pool = requested.pool
             if pool is not None and resources.find(tx, Ref("pool", pool)) is None:
                 raise invalid([FieldError("pool", f'no pool "{pool}"')])
-            node_credentials.issue_join(tx, raw, requested.node, pool=pool, labels=requested.labels, ttl=requested.ttl)
+            expires_at = node_credentials.issue_join(
+                tx, raw, requested.node, pool=pool, labels=requested.labels, ttl=requested.ttl, parent=caller.credential
+            )
             audit.record_server_action(tx, f"issued a join token for node {requested.node}", by=caller.name)
-            return resources.contains(tx, Ref("node", requested.node))
+            return expires_at, resources.contains(tx, Ref("node", requested.node))
 
-        exists = await self._threads.write(issue)
-        expires = rfc3339(float(int(self._services.now() + requested.ttl)))
+        expires_at, exists = await self._threads.write(issue)
+        expires = rfc3339(float(int(expires_at)))
         authority = self._services.authority
         document = {
             "kind": "JoinToken",

@@ -11,14 +11,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages, queries
+from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.operations.reconcile import action_paths
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, field_ownership, writes
-from rmctl.api.http.resources.endpoints import ROOT, ref_of
-from rmctl.api.http.resources.planning import preview_changes
+from rmctl.api.http.resources import batch, field_ownership, limits, writes
+from rmctl.api.http.resources.admission import copy_fleet, foresee
+from rmctl.api.http.resources.endpoints import ROOT, ref_of, write_options
+from rmctl.api.http.resources.planning import plan_document
 from rmctl.api.http.resources.references import References, warn_of_empty_volumes
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Caller, Services
@@ -84,15 +85,17 @@ class UndoRoutes:
     async def undo(self, request: Request) -> Response:
         """Set all resources back, or none. A dry run returns the same as a plan."""
         wishes, dry_run = read_wishes(await messages.document(request))
-        options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
+        options = write_options(request)
         dry_run = dry_run or options.dry_run
         caller = messages.caller(request)
+        projects.check_refs(caller, (wish.ref for wish in wishes))
 
         def undo(tx: Tx) -> tuple[Document, tuple[str, ...]]:
-            done = undo_all(tx, wishes, options, caller, self._services.criteria)
+            fleet = copy_fleet(tx, self._services) if dry_run else None
+            done = undo_all(tx, wishes, options, caller, self._services.criteria, planned=dry_run)
             results = [written for _, written in done]
-            if dry_run:
-                answer = {"kind": "Plan", **preview_changes(tx, self._services, results)}
+            if fleet is not None:
+                answer = plan_document(results, foresee(tx, self._services, fleet, results, caller))
             else:
                 answer = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
             for (step, written), item in zip(done, answer["items"], strict=True):
@@ -100,7 +103,10 @@ class UndoRoutes:
             texts = [batch.about(written.resource.ref, text) for written in results for text in written.warnings]
             return {"apiVersion": "rmctl/v1", **answer}, (*pause_warnings(tx), *texts)
 
-        answer, warnings = await self._threads.write(undo, dry_run=dry_run)
+        rehearse = (
+            len(wishes) > 1 or wishes[0].ref.kind in limits.ALWAYS_REHEARSED
+        )  # the request does not show its size
+        answer, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
         return messages.json_response(answer, warnings=warnings)
 
     async def history(self, request: Request) -> Response:
@@ -151,11 +157,19 @@ def _check_keys(body: Any, known: Sequence[str], path: str) -> None:
 
 
 def undo_all(
-    tx: Tx, wishes: Sequence[Wish], options: WriteOptions, caller: Caller, criteria: Sequence[str] = ()
+    tx: Tx,
+    wishes: Sequence[Wish],
+    options: WriteOptions,
+    caller: Caller,
+    criteria: Sequence[str] = (),
+    *,
+    planned: bool = False,
 ) -> list[tuple[Step, writes.Written]]:
     """Raises one problem with the errors of all resources, and Unresolved for custom kinds."""
     steps = batch.write_all((wish.ref, partial(choose, tx, wish)) for wish in wishes)
-    lookups = References(tx, {step.ref: step.target.document for step in steps}, criteria=criteria)
+    specs = {step.ref: step.target.document for step in steps}
+    limits.check(specs, planned=planned)
+    lookups = References(tx, specs, criteria=criteria)
     written = batch.write_all((step.ref, partial(_set_back, tx, step, options, caller, lookups)) for step in steps)
     return list(zip(steps, written, strict=True))
 

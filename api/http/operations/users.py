@@ -25,7 +25,8 @@ from rmctl.store.auth import api_tokens
 from rmctl.store.auth.api_tokens import Grant, Purpose
 from rmctl.store.db.transaction import Tx
 
-FIELDS = ("name", "role", "ttlSeconds", "certificate", "kind", "apiVersion")
+FIELDS = ("name", "role", "ttlSeconds", "certificate", "projects", "kind", "apiVersion")
+MAX_PROJECTS = 64
 MAX_SECONDS = 10 * 366 * 86400.0
 CERTIFICATE_SECONDS = 365 * 86400.0
 NOUNS = {"user": "token", "certificate": "certificate"}
@@ -38,6 +39,7 @@ class TokenRequest(NamedTuple):
     role: str
     ttl: float | None = None
     certificate: bool = False
+    projects: frozenset[str] | None = None
 
 
 class UserRoutes:
@@ -82,12 +84,12 @@ class UserRoutes:
         kind: Purpose = "certificate" if requested.certificate else "user"
 
         def write(tx: Tx) -> tuple[Grant, bool]:
-            replaced = api_tokens.issue(tx, secret, kind, requested.name, requested.role, ttl=ttl)
-            audit.record_server_action(
-                tx, f"issued a {NOUNS[kind]} of role {requested.role} to {requested.name}", by=caller.name
-            )
+            name, role, projects = requested.name, requested.role, requested.projects
+            replaced = api_tokens.issue(tx, secret, kind, name, role, ttl=ttl, projects=projects)
+            limit = "" if projects is None else f", limited to {', '.join(sorted(projects))}"
+            audit.record_server_action(tx, f"issued a {NOUNS[kind]} of role {role} to {name}{limit}", by=caller.name)
             expires_at = None if ttl is None else tx.now + ttl
-            return Grant(requested.name, requested.role, kind, tx.now, expires_at), replaced
+            return Grant(name, role, kind, tx.now, expires_at, projects), replaced
 
         grant, replaced = await self._threads.write(write)
         return messages.json_response(
@@ -118,6 +120,8 @@ def _grant_document(grant: Grant) -> Document:
         "shows": NOUNS[grant.purpose],
         "createdAt": rfc3339(float(int(grant.created_at))),
     }
+    if grant.projects is not None:
+        document["projects"] = sorted(grant.projects)
     if grant.expires_at is not None:
         document["expiresAt"] = rfc3339(float(int(grant.expires_at)))
     return document
@@ -141,6 +145,24 @@ def read_request(body: Any) -> TokenRequest:
     certificate = body.get("certificate") or False
     if not isinstance(certificate, bool):
         errors.append(FieldError("certificate", "expected true or false"))
+    errors += _project_errors(body.get("projects"))
     if errors:
         raise invalid(errors)
-    return TokenRequest(str(name), str(role), None if ttl is None else float(ttl), certificate)
+    projects = None if body.get("projects") is None else frozenset(body["projects"])
+    return TokenRequest(str(name), str(role), None if ttl is None else float(ttl), certificate, projects)
+
+
+def _project_errors(projects: object) -> list[FieldError]:
+    """An empty list is refused: a script that computed it by mistake must not get a token for the whole fleet."""
+    if projects is None:
+        return []
+    if not isinstance(projects, list) or not 0 < len(projects) <= MAX_PROJECTS:
+        return [
+            FieldError("projects", f"expected a list of 1 to {MAX_PROJECTS} project names; omit it for all projects")
+        ]
+    problems = [label_problem(name) if isinstance(name, str) else "expected text" for name in projects]
+    return [
+        FieldError(f"projects[{index}]", f"{problem}, got {quoted(projects[index])}")
+        for index, problem in enumerate(problems)
+        if problem
+    ]

@@ -12,7 +12,8 @@ from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable, quoted
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.records import owner_document
+from rmctl.api.http.resources.records import get_run, owner_document
+from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -41,14 +42,16 @@ class WorkflowRunRoutes:
         """Newest first; with `uid`, those of one resource, oldest first. `id` selects by the beginning of the id."""
         query = request.query_params
         uid, project, prefix = query.get("uid"), query.get("project", ""), query.get("id", "")
+        caller = messages.caller(request)
 
         def read(tx: Tx) -> Document:
             metadata: Document = {"resourceVersion": str(changes.head(tx))}
             if uid:
                 found, remaining = workflow_runs.list_of(tx, uid), 0
             else:
-                found, remaining = workflow_runs.list_all(tx, project=project, begins=prefix)
-            items = [run_document(tx, run) for run in found if project in ("", run.owner.project)]
+                found, remaining = workflow_runs.list_all(tx, project=project, begins=prefix, projects=caller.projects)
+            visible = [run for run in found if caller.sees(run.owner.project)]
+            items = [run_document(tx, run) for run in visible if project in ("", run.owner.project)]
             if remaining:
                 metadata["remainingItemCount"] = remaining
             return {"kind": "RunList", "apiVersion": "rmctl/v1", "metadata": metadata, "items": items}
@@ -58,8 +61,13 @@ class WorkflowRunRoutes:
     async def control(self, request: Request) -> Response:
         body = await messages.document(request)
         check_request(body)
-        reason, by = audit.read_reason(body), messages.caller(request).name
-        return messages.json_response(await self._threads.write(lambda tx: control_run(tx, body, reason, by)))
+        reason, caller = audit.read_reason(body), messages.caller(request)
+
+        def control(tx: Tx) -> Document:
+            get_run(tx, body["run"], caller)
+            return control_run(tx, body, reason, caller.name)
+
+        return messages.json_response(await self._threads.write(control))
 
 
 def check_request(body: Any) -> None:
@@ -78,10 +86,7 @@ def check_request(body: Any) -> None:
 
 
 def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
-    run = workflow_runs.by_id(tx, body["run"])
-    shown = printable(body["run"])
-    if run is None:
-        raise Problem(404, "NotFound", f'run "{shown}": not found')
+    run, shown = get_run(tx, body["run"], Caller(by)), printable(body["run"])
     match body["do"]:
         case "resume":
             if run.state != "waiting":

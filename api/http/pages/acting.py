@@ -48,7 +48,7 @@ class Acting:
         self._index = index
         self._services = services
         self._threads = threads
-        self.forms = Forms(services.token())
+        self.forms = Forms(threads, services.token)
 
     async def answer(
         self, request: Request, read: Callable[[Tx], Target], actions: Mapping[str, Action] = ACTIONS
@@ -62,7 +62,7 @@ class Acting:
             return await self._ask(request, action, target)
         form = await forms.read(request)
         now, reader = self._services.now(), reader_of(request)
-        refused = self.forms.spend(form.get("token", ""), _purpose(request, target), now)
+        refused = await self.forms.spend(form.get("token", ""), _purpose(request, target), now)
         if refused:
             return await self._ask(request, action, target, refused)
         try:
@@ -70,15 +70,17 @@ class Acting:
         except Problem as problem:
             return await self._ask(request, action, target, problem.message)
         mark = "&" if "?" in target.page else "?"
-        return RedirectResponse(f"{target.page}{mark}done={self.forms.tell(reader, done)}", 303, HEADERS)
+        sealed = await self.forms.seal_message(reader, done)
+        return RedirectResponse(f"{target.page}{mark}done={sealed}", 303, HEADERS)
 
     async def _ask(self, request: Request, action: Action, target: Target, refused: str = "") -> Response:
         question = await action.ask(request, target)
-        token = self.forms.issue(_purpose(request, target), self._services.now())
+        token = await self.forms.issue(_purpose(request, target), self._services.now())
         path = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         ask = Ask(action.title, target.title, path, target.page, token, question, refused)
-        frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx)))
-        frame |= {"server": self._services.server, "caller": messages.caller(request), "is_live": False}
+        caller = messages.caller(request)
+        frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects)))
+        frame |= {"server": self._services.server, "caller": caller, "is_live": False}
         return render.plain_response(render.render("ask", ask=ask, **frame), 409 if refused else 200, HEADERS)
 
 

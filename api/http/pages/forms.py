@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import hmac
-from itertools import count
-from threading import Lock
+from collections.abc import Callable
 from typing import NamedTuple
 from urllib.parse import parse_qsl
 
@@ -14,11 +14,14 @@ from starlette.requests import Request
 from rmctl.api.http import messages
 from rmctl.api.http.pages import session
 from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.threads import Threads
+from rmctl.resources.records.messages import shortened
+from rmctl.store.auth import page_forms
 
 VALID_SECONDS = 600
 MOST_FIELDS = 10
 MOST_DIGITS = 12
-MOST_MESSAGES = 1000
+NONCE_LENGTH = 16
 FORM = "application/x-www-form-urlencoded"
 
 
@@ -32,52 +35,51 @@ class Purpose(NamedTuple):
 
 
 class Forms:
-    """Tokens of this process: after a restart of the server, each question is asked again."""
+    """Signs forms and result messages with a key from the store, so that any server accepts those of any other."""
 
-    def __init__(self, key: str) -> None:
-        self._key = key.encode()
-        self._count = count(1)
-        self._lock = Lock()
-        self._used: dict[str, float] = {}
-        self._told: dict[str, tuple[str, str]] = {}
+    def __init__(self, threads: Threads, new_secret: Callable[[], str]) -> None:
+        self._threads = threads
+        self._new_secret = new_secret
+        self._key = ""
 
-    def issue(self, purpose: Purpose, now: float) -> str:
-        label = f"{int(now) + VALID_SECONDS}.{next(self._count)}"
-        return f"{label}.{self._digest(purpose, label)}"
+    async def issue(self, purpose: Purpose, now: float) -> str:
+        label = f"{int(now) + VALID_SECONDS}.{self._new_secret()[:NONCE_LENGTH]}"
+        return f"{label}.{await self._sign('form', *purpose, label)}"
 
-    def spend(self, token: str, purpose: Purpose, now: float) -> str:
+    async def spend(self, token: str, purpose: Purpose, now: float) -> str:
         """The reason to refuse a token; empty if it is valid, which it is once."""
         label, _, digest = token.rpartition(".")
         expires = label.partition(".")[0]
         if not expires.isascii() or not expires.isdigit() or len(expires) > MOST_DIGITS:
             return "the question has to be asked first"
-        if not hmac.compare_digest(digest.encode(), self._digest(purpose, label).encode()):
+        if not await self._verify(digest, "form", *purpose, label):
             return "it has changed since the question, or the question was for somebody else"
         if int(expires) <= now:
             return "the question is older than 10 minutes"
-        with self._lock:
-            self._used = {used: until for used, until in self._used.items() if until > now}
-            if token in self._used:
-                return "this form has been sent already"
-            self._used[token] = float(expires)
-        return ""
+        is_first = await self._threads.write(lambda tx: page_forms.spend(tx, token, float(expires)))
+        return "" if is_first else "this form has been sent already"
 
-    def _digest(self, purpose: Purpose, label: str) -> str:
-        text = "\0".join((*purpose, label))
-        return hmac.new(self._key, text.encode(), hashlib.sha256).hexdigest()
+    async def seal_message(self, reader: str, text: str) -> str:
+        """A message for the reader's next page, as a query parameter that nobody else can forge."""
+        encoded = base64.urlsafe_b64encode(shortened(text).encode()).decode().rstrip("=")
+        return f"{encoded}.{await self._sign('message', reader, encoded)}"
 
-    def tell(self, reader: str, text: str) -> str:
-        """Keeps a sentence for the next page of a reader, and returns the word by which it is found."""
-        word = hashlib.sha256(f"{len(self._told)}\0{text}".encode() + self._key).hexdigest()[:16]
-        with self._lock:
-            if len(self._told) >= MOST_MESSAGES:
-                self._told.clear()
-            self._told[word] = (reader, text)
-        return word
+    async def open_message(self, reader: str, sealed: str) -> str:
+        """The text of a sealed message; empty if there is none, or it is for another reader."""
+        encoded, _, digest = sealed.rpartition(".")
+        if not encoded or not await self._verify(digest, "message", reader, encoded):
+            return ""
+        return base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)).decode()
 
-    def told(self, reader: str, word: str) -> str:
-        found = self._told.get(word)
-        return found[1] if found is not None and found[0] == reader else ""
+    async def _verify(self, digest: str, *parts: str) -> bool:
+        return hmac.compare_digest(digest.encode(), (await self._sign(*parts)).encode())
+
+    async def _sign(self, *parts: str) -> str:
+        if not self._key:
+            candidate = self._new_secret()
+            stored = await self._threads.read(page_forms.find_key)
+            self._key = stored or await self._threads.write(lambda tx: page_forms.ensure_key(tx, candidate))
+        return hmac.new(self._key.encode(), "\0".join(parts).encode(), hashlib.sha256).hexdigest()
 
 
 def reader_of(request: Request) -> str:

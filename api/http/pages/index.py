@@ -93,6 +93,22 @@ class Lines:
     projects: tuple[str, ...]
     """`default` and every project that has resources."""
     corrupt: tuple[Ref, ...]
+    limited_to: frozenset[str] | None = None
+    """The projects of a limited reader, whose pages show nothing about the fleet."""
+
+    def within(self, projects: frozenset[str] | None) -> Lines:
+        """The lines in these projects, without those of fleet-wide kinds. None keeps all lines."""
+        if projects is None:
+            return self
+        kinds = {kind: tuple(line for line in of if line.project in projects) for kind, of in self.by_kind.items()}
+        return Lines(
+            self.revision,
+            {kind: of for kind, of in kinds.items() if of},
+            {uid: line for uid, line in self.odd.items() if line.project in projects},
+            tuple(sorted(projects)),
+            tuple(ref for ref in self.corrupt if ref.project in projects),
+            projects,
+        )
 
     def __len__(self) -> int:
         return sum(map(len, self.by_kind.values()))

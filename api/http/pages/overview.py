@@ -89,10 +89,11 @@ class Resources(NamedTuple):
 
 
 def overview(tx: Tx, lines: Lines) -> Overview:
-    """Of all projects."""
+    """Of all projects that the reader may see."""
     found, pause = causes(lines, tx.now), pause_notice(tx)
     sentence, lead, step = _first_line(lines, found)
     pools = fleet_rooms.of_pools(tx)
+    figures = _figures(lines, pools, fleet_rooms.prices(tx))
     return Overview(
         sentence,
         lead,
@@ -100,17 +101,20 @@ def overview(tx: Tx, lines: Lines) -> Overview:
         RESUME if pause else step,
         found[:MOST_CAUSES],
         max(0, len(found) - MOST_CAUSES),
-        _figures(lines, pools, fleet_rooms.prices(tx)),
+        figures if lines.limited_to is None else figures[:1],  # only the first is not about the fleet
         _pool_rooms(lines, pools, read_trends(tx, DAY_BY_HOURS)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),
-        _what_happened(tx),
+        _what_happened(tx, lines.limited_to),
         lines.revision,
     )
 
 
-def _what_happened(tx: Tx) -> tuple[Event, ...]:
+def _what_happened(tx: Tx, projects: frozenset[str] | None) -> tuple[Event, ...]:
     """Without the visits of these pages."""
-    found = [event for event in events.latest(tx, 3 * EVENTS, AMONG) if event.payload.get("verb") != OPENED]
+    if projects is None:
+        found = [event for event in events.latest(tx, 3 * EVENTS, AMONG) if event.payload.get("verb") != OPENED]
+    else:
+        found = [event for event in events.latest(tx, AMONG, AMONG) if event.ref.project in projects]
     return events_of(tx, found[:EVENTS])
 
 
@@ -128,7 +132,7 @@ def _first_line(lines: Lines, found: Sequence[Cause]) -> tuple[str, str, str]:
         return headline(found), lead, found[0].command
     running, nodes = sum(line.reason == "Running" for line in lines.of("job")), len(lines.of("node"))
     jobs = f"{running:,} {'job runs' if running == 1 else 'jobs run'}" if running else "no job runs"
-    where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running else ""
+    where = f" on {nodes:,} {'node' if nodes == 1 else 'nodes'}" if running and lines.limited_to is None else ""
     changing = lines.changing()
     lead = f"{counted(changing, 'resource is', 'resources are')} being changed." if changing else ""
     return f"All is well: {jobs}{where}.", lead, ""
@@ -193,7 +197,7 @@ def _count_kinds(lines: Lines, found: Iterable[Kind], now: float) -> tuple[KindC
 def kinds(lines: Lines, now: float) -> Kinds:
     """Every kind, also those without a resource."""
     known = {kind.name: kind for kind in (*all_kinds(), *map(stored_kind, lines.by_kind))}
-    found = _count_kinds(lines, known.values(), now)
+    found = _count_kinds(lines, (kind for kind in known.values() if kind.namespaced or lines.limited_to is None), now)
     used = sum(one.number > 0 for one in found)
     return Kinds(f"{counted(len(lines), 'resource', 'resources')} of {counted(used, 'kind', 'kinds')}.", found)
 

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, messages
+from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.pages import lists, logs, render
 from rmctl.api.http.pages.acting import Acting, read_target
@@ -32,6 +32,7 @@ from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.pages.search import BadSearch
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.records import get_run
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
@@ -43,7 +44,7 @@ from rmctl.resources.names import Ref, job_key, label_problem
 from rmctl.resources.registry import BUILT_IN, BY_NAME, kind_named, kind_of_plural
 from rmctl.store import nodes, workflow_steps
 from rmctl.store import resources as stored
-from rmctl.store.auth import api_tokens
+from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
 
@@ -96,7 +97,7 @@ class Pages:
         problems, everything = "problems" in query, "all" in query
 
         def read(tx: Tx) -> Document:
-            lines = self._index.read(tx)
+            lines = self._index.read(tx).within(messages.caller(request).projects)
             listed = resources(tx, lines, project, problems=problems, everything=everything)
             return plain(overview(tx, lines)) | plain(listed)
 
@@ -106,11 +107,14 @@ class Pages:
         kind = kind_of_plural(request.path_params["plural"])
         if kind is None:
             return self._refused(request, _unknown(request.path_params["plural"]))
+        if not kind.namespaced and messages.caller(request).is_limited:
+            raise projects.refusal(messages.caller(request), f"read {kind.plural}")
         try:
             asked = lists.wanted(request.query_params)
         except Problem as problem:
             return self._refused(request, problem)
-        named = await self._find_columns(kind, asked.project)
+        own = min(messages.caller(request).projects or ("",))  # each project can define a custom kind differently
+        named = await self._find_columns(kind, asked.project or own)
         return await self._show(
             request, "list", place_of(kind), lambda tx, lines: lists.listed(tx, lines, kind, asked, named)
         )
@@ -153,7 +157,8 @@ class Pages:
         return await self._act(request, lambda tx: read_target(tx, ref), ACTIONS)
 
     async def act_on_run(self, request: Request) -> Response:
-        return await self._act(request, lambda tx: read_run(tx, request.path_params["run"]), RUN_ACTIONS)
+        run_id, caller = request.path_params["run"], messages.caller(request)
+        return await self._act(request, lambda tx: read_run(tx, run_id, caller), RUN_ACTIONS)
 
     async def act_on_server(self, request: Request) -> Response:
         return await self._act(request, read_server, SERVER_ACTIONS)
@@ -169,15 +174,17 @@ class Pages:
         return await self._show(request, "fleet", "fleet", lambda tx, lines: fleet(tx, lines, shown, pool))
 
     async def runs(self, request: Request) -> Response:
-        return await self._show(request, "runs", "runs", lambda tx, _lines: runs(tx))
+        return await self._show(request, "runs", "runs", lambda tx, lines: runs(tx, lines.limited_to))
 
     async def run(self, request: Request) -> Response:
-        run_id = request.path_params["run"]
+        run_id, caller = request.path_params["run"], messages.caller(request)
 
         def progress(tx: Tx) -> Hashable:
             return tuple((step.name, step.state) for step in workflow_steps.list_of(tx, run_id))
 
-        return await self._show(request, "run", "runs", lambda tx, _lines: run_detail(tx, run_id), progress)
+        return await self._show(
+            request, "run", "runs", lambda tx, _lines: run_detail(tx, get_run(tx, run_id, caller)), progress
+        )
 
     async def kinds(self, request: Request) -> Response:
         return await self._show(request, "kinds", "kinds", lambda tx, lines: kinds(lines, tx.now))
@@ -206,9 +213,12 @@ class Pages:
         raw, caller = self._services.token(), messages.caller(request)
 
         def write(tx: Tx) -> float:
-            api_tokens.issue(tx, raw, "acting-page" if acts else "page", caller.name, caller.role, ttl=ttl)
+            purpose: api_tokens.Purpose = "acting-page" if acts else "page"
+            api_tokens.issue(
+                tx, raw, purpose, caller.name, caller.role, ttl=ttl, projects=caller.projects, parent=caller.credential
+            )
             audit.record_server_action(tx, OPENED, by=caller.name)
-            return tx.now + ttl
+            return credentials.expiry(tx, ttl, caller.credential)
 
         expires = rfc3339(float(int(await self._threads.write(write))))
         answer = {"kind": "PageToken", "apiVersion": "rmctl/v1", "token": raw, "path": f"{HOME}?token={raw}"}
@@ -227,15 +237,15 @@ class Pages:
         `beside` reads the parts of the page that change without a revision.
         """
         caller, as_json = messages.caller(request), wants_json(request)
-        page = (str(request.url), caller.name, caller.role)
+        page = (str(request.url), caller.name, caller.role, *sorted(caller.projects or ()))
         tag = request.headers.get("if-none-match", "")
-        done = self._acting.forms.told(reader_of(request), request.query_params.get("done", ""))
+        done = await self._acting.forms.open_message(reader_of(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
             now = stamp(tx, beside(tx))
             if not as_json and self._known.is_fresh(page, tag, now):
                 return None
-            lines = self._index.read(tx)
+            lines = self._index.read(tx).within(caller.projects)
             found = read(tx, lines)
             if as_json:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **plain(found)}
@@ -244,7 +254,7 @@ class Pages:
                 case Detail():
                     frame["offered"] = offered(caller, Target(found.document, (), tx.now))
                 case RunDetail():
-                    frame["offered"] = offered(caller, read_run(tx, request.path_params["run"]), RUN_ACTIONS)
+                    frame["offered"] = offered(caller, read_run(tx, request.path_params["run"], caller), RUN_ACTIONS)
             text = render.render(name, server=self._services.server, **{name: found}, **frame)
             self._known.remember(page, render.tag_of(text), now)
             return text

@@ -11,21 +11,21 @@ from starlette.requests import Request
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.actions import Action, Field, Form, Question, Target
 from rmctl.api.http.pages.calls import call
-from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.records import get_run
+from rmctl.api.http.services import Caller
 from rmctl.resources.records.workflow_run import ACTIVE
-from rmctl.store import pauses, workflow_runs, workflow_steps
+from rmctl.store import pauses, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 REASON = Field("reason", "Reason, for the audit log", required=True)
 VALUE = Field("value", "Result of the step, as JSON", required=True)
 
 
-def read_run(tx: Tx, run_id: str) -> Target:
+def read_run(tx: Tx, run_id: str, caller: Caller) -> Target:
     """Raises a 404 problem."""
-    run = workflow_runs.by_id(tx, run_id)
-    if run is None:
-        raise Problem(404, "NotFound", f'run "{printable(run_id)}": not found')
+    run = get_run(tx, run_id, caller)
     step = workflow_steps.find(tx, run_id, run.waits_for) if run.waits_for else None
     metadata = {"name": run_id, "uid": run_id, "resourceVersion": f"{run.state} {run.epoch} {run.waits_for}"}
     status = {"state": run.state, "waitsFor": run.waits_for, "checkpoint": step is not None and step.checkpoint}

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.parts.charts import WIDTH, Part
 from rmctl.api.http.pages.render import HOME, address
-from rmctl.api.http.problems import Problem
 from rmctl.api.http.summary import counted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import shown
@@ -64,9 +62,9 @@ class RunDetail(NamedTuple):
     commands: tuple[str, ...]
 
 
-def runs(tx: Tx) -> Runs:
-    """The newest of all projects, those that are not finished before all others."""
-    found, more = workflow_runs.list_all(tx, limit=MOST_RUNS)
+def runs(tx: Tx, projects: frozenset[str] | None = None) -> Runs:
+    """The newest of these projects or of all, those that are not finished before all others."""
+    found, more = workflow_runs.list_all(tx, limit=MOST_RUNS, projects=projects)
     waiting = sum(run.state == "waiting" for run in found)
     active = sum(run.state in ACTIVE for run in found)
     if waiting:
@@ -95,12 +93,8 @@ def _run(tx: Tx, run: RunRecord) -> Run:
     )
 
 
-def run_detail(tx: Tx, run_id: str) -> RunDetail:
-    """Raises a 404 problem."""
-    run = workflow_runs.by_id(tx, run_id)
-    if run is None:
-        raise Problem(404, "NotFound", f'run "{printable(run_id)}": not found')
-    steps = workflow_steps.list_of(tx, run_id)
+def run_detail(tx: Tx, run: RunRecord) -> RunDetail:
+    steps = workflow_steps.list_of(tx, run.run_id)
     line = _run(tx, run)
     start, end = run.created_at, run.completed_at or tx.now
     return RunDetail(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Sequence
-from http.cookies import CookieError, SimpleCookie
 from urllib.parse import parse_qsl, urlencode
 
+from starlette.requests import cookie_parser
 from starlette.responses import RedirectResponse, Response
 from starlette.types import Scope
 
@@ -59,13 +59,10 @@ def _ours(host: str, names: Sequence[str]) -> bool:
 
 
 def session_cookie(scope: Scope) -> str:
-    """The secret in the session cookie; empty without one."""
-    try:
-        cookies = SimpleCookie(_header(scope, b"cookie"))
-    except CookieError:
-        return ""
-    found = cookies.get(cookie_name(scope))
-    return str(found.value) if found is not None else ""
+    """The secret in the session cookie; empty without one. Malformed cookies of other programs are ignored."""
+    headers: Sequence[tuple[bytes, bytes]] = scope["headers"]
+    cookies = "; ".join(value.decode("latin-1") for name, value in headers if name == b"cookie")
+    return cookie_parser(cookies).get(cookie_name(scope), "")
 
 
 def page_token(scope: Scope) -> str:
@@ -79,8 +76,10 @@ def start_session(tx: Tx, token: str, session: str) -> Caller | None:
     if grant is None:
         return None
     role = grant.role if grant.purpose == "acting-page" else ROLE
-    api_tokens.issue(tx, session, "session", grant.name, role, ttl=SESSION_SECONDS)
-    return Caller(grant.name, role)
+    api_tokens.issue(
+        tx, session, "session", grant.name, role, ttl=SESSION_SECONDS, projects=grant.projects, parent=grant.parent
+    )
+    return Caller(grant.name, role, grant.projects, grant.parent)
 
 
 def find_caller(tx: Tx, session: str) -> Caller | None:
@@ -88,7 +87,8 @@ def find_caller(tx: Tx, session: str) -> Caller | None:
     grant = api_tokens.find(tx, session, "session") if session else None
     if grant is None:
         return None
-    return Caller(grant.name, grant.role if tx.now - grant.created_at < ACTING_SECONDS else ROLE)
+    role = grant.role if tx.now - grant.created_at < ACTING_SECONDS else ROLE
+    return Caller(grant.name, role, grant.projects, grant.parent)
 
 
 def redirect_with_session(scope: Scope, session: str) -> Response:

@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.resources import writes
-from rmctl.api.http.services import Preview, Services
+from rmctl.api.http.services import Caller, Preview, Services
+from rmctl.placement import FleetView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -14,7 +15,22 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import ROLES, Ref, job_key, shown
+from rmctl.store import changes
 from rmctl.store.db.transaction import Tx
+
+MACHINE_FIELDS = (
+    "name",
+    "pool",
+    "tier",
+    "provider",
+    "instanceType",
+    "region",
+    "zone",
+    "launchMode",
+    "pricePerHour",
+    "jobs",
+)
+"""What a caller that is limited to projects learns about an instance that its plan would launch."""
 
 
 class Foresight(NamedTuple):
@@ -29,11 +45,30 @@ class Foresight(NamedTuple):
     admission: Document
 
 
-def foresee(tx: Tx, services: Services, results: Sequence[writes.Written], *, traced: bool = False) -> Foresight:
-    """Place everything that was written in `tx`, one after the other: each takes up capacity before the next."""
+def copy_fleet(tx: Tx, services: Services) -> FleetView:
+    """A copy of the fleet that matches the snapshot of a draft. Call it before anything else reads from `tx`."""
+    with services.store.publishing:
+        changes.head(tx)  # SQLite takes the snapshot at the first read
+        return services.copy_fleet()
+
+
+def foresee(
+    tx: Tx,
+    services: Services,
+    fleet: FleetView,
+    results: Sequence[writes.Written],
+    caller: Caller,
+    *,
+    traced: bool = False,
+) -> Foresight:
+    """Place everything that was written in `tx`, one after the other: each takes up capacity before the next.
+
+    `fleet` comes from `copy_fleet`.
+    """
     items: list[Document] = []
     unplaceable: list[Document] = []
-    scratch = services.scratch(tx, [written.resource for written in results if isinstance(written.resource, Bundle)])
+    bundles = [written.resource for written in results if isinstance(written.resource, Bundle)]
+    scratch = services.scratch(tx, bundles, fleet)
     for written in results:
         item: Document = {}
         match written.resource:
@@ -47,6 +82,8 @@ def foresee(tx: Tx, services: Services, results: Sequence[writes.Written], *, tr
                 unplaceable += [_waiting(owner.ref, each) for each in previews if each.answer == "unschedulable"]
             case Reservation() as reservation:
                 item["preview"] = found = services.foresee(tx, reservation, scratch)
+                if caller.is_limited:  # it names reservations of any project, and the caller may not preempt them
+                    found.pop("preemptible", None)
                 if not found.get("fits", True):
                     unplaceable.append({**_named(reservation.ref), "reason": found.get("reason", "")})
             case SparePool() as spares:
@@ -55,7 +92,10 @@ def foresee(tx: Tx, services: Services, results: Sequence[writes.Written], *, tr
             case _:
                 pass
         items.append(item)
-    bought = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.purchases else {}
+    bought: Document = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.purchases else {}
+    if caller.is_limited and bought:  # budgets and the provider's settings are part of the pool
+        bought["machines"] = [{name: one[name] for name in MACHINE_FIELDS if name in one} for one in bought["machines"]]
+        bought["spend"] = []
     kind = "noCapacity" if unplaceable else "ok"
     return Foresight(tuple(items), bought, {"kind": kind, "unplaceable": unplaceable})
 

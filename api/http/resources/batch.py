@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, queries
+from rmctl.api.http import audit, envelope, messages, projects, queries
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Cause, Problem, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import writes
-from rmctl.api.http.resources.admission import Foresight, foresee
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources import limits, writes
+from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
+from rmctl.api.http.resources.endpoints import ROOT, write_options
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
@@ -30,12 +31,18 @@ from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from rmctl.resources.wire import to_wire
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import ReadOnly, StoreError
+from rmctl.store.errors import StoreError
 
 T = TypeVar("T")
 MAX_DOCUMENTS = 5000
 KEYS = ("documents", "fieldManager", "force", "dryRun", "project")
 Refusals = list[tuple[int, Problem]]
+
+
+class Batch(NamedTuple):
+    options: WriteOptions
+    submissions: list[Submission]
+    rehearse: bool
 
 
 class BatchRoutes:
@@ -49,42 +56,54 @@ class BatchRoutes:
         return [Route(f"{ROOT}/batch", self.post, methods=["POST"])]
 
     async def post(self, request: Request) -> Response:
-        body = await messages.document(request)
-        options, documents, project = read_batch(
-            body, queries.write_options(request.query_params, request.headers.get("user-agent", ""))
-        )
-        submissions = read_submissions(documents, project)
-        caller = messages.caller(request)
         asks = queries.flag(request.query_params, "admission")
+        options, submissions, rehearse = await read_request(request, planned=asks)
+        caller = messages.caller(request)
         if asks and not options.dry_run:
             raise bad_request("admission: requires dryRun; `POST /apis/rmctl/v1/plan` never stores anything")
 
         # This function does not run here. `Threads.write` hands it to a worker thread, where the writer of the store
         # calls it inside of a transaction, which it may share with the writes of other requests.
         #
-        # It can run more than once: first in a read-only snapshot, if the batch has reservations, and again after each
+        # It can run more than once: first on a draft, if the batch is large, and again after each
         # `Unresolved`, which asks for the answer of a definition file (see `_write_resolved` in threads.py). So it must
         # change nothing but the store. An exception rolls back everything that it wrote, and becomes the response.
         def apply_and_audit(tx: Tx) -> tuple[list[writes.Written], Foresight | None, tuple[str, ...]]:
+            fleet = copy_fleet(tx, self._services) if asks else None
             written = apply(tx, submissions, options, self._services.criteria)
             for result in written:
                 audit.record_write(tx, caller, result.resource, result.outcome, spec_moved=result.spec_moved)
-            return written, foresee(tx, self._services, written) if asks else None, pause_warnings(tx)
+            return (
+                written,
+                None if fleet is None else foresee(tx, self._services, fleet, written, caller),
+                pause_warnings(tx),
+            )
 
-        has_reservations = any(submission.ref.kind == "reservation" for submission in submissions)
-        written, seen, pause = await self._threads.write(
-            apply_and_audit, dry_run=options.dry_run, try_first=has_reservations
-        )
-        warnings = list(pause)
-        warnings += [about(result.resource.ref, text) for result in written for text in result.warnings]
-        answer: Document = {
-            "kind": "BatchResult",
-            "apiVersion": "rmctl/v1",
-            "items": [result_document(one) for one in written],
-        }
-        if seen is not None:
-            answer["admission"] = seen.admission
-        return messages.json_response(answer, warnings=warnings)
+        written, seen, pause = await self._threads.write(apply_and_audit, dry_run=options.dry_run, rehearse=rehearse)
+        respond = partial(_response, written, seen, pause)
+        return await asyncio.to_thread(respond) if rehearse else respond()
+
+
+def _response(written: Sequence[writes.Written], seen: Foresight | None, pause: Sequence[str]) -> Response:
+    warnings = [*pause, *(about(result.resource.ref, text) for result in written for text in result.warnings)]
+    answer: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
+    if seen is not None:
+        answer["admission"] = seen.admission
+    return messages.json_response(answer, warnings=warnings)
+
+
+async def read_request(request: Request, *, planned: bool) -> Batch:
+    """The batch in a request, if its caller may write all of it and it is within the limits. Raises a problem."""
+    defaults, media = write_options(request), messages.document_media(request)
+
+    def read(data: bytes) -> Batch:
+        options, documents, project = read_batch(messages.load(data, media), defaults)
+        submissions = read_submissions(documents, project)
+        specs = {submission.ref: submission.spec for submission in submissions}
+        projects.check_refs(messages.caller(request), specs)
+        return Batch(options, submissions, limits.needs_rehearsal(specs, limits.check(specs, planned=planned)))
+
+    return await messages.parse_with(read, await messages.body(request))
 
 
 def about(ref: Ref, warning: str) -> str:
@@ -102,7 +121,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
     if not isinstance(documents, list) or not documents:
         raise bad_request("documents: expected a non-empty list of objects")
     if len(documents) > MAX_DOCUMENTS:
-        raise bad_request(f"documents: at most {MAX_DOCUMENTS}")
+        raise bad_request(f"documents: at most {MAX_DOCUMENTS}", hint=limits.SPLIT)
     dry = body.get("dryRun")
     if dry not in (None, False, True, "", "All"):
         raise bad_request('dryRun: expected true, false or "All"')
@@ -159,14 +178,11 @@ def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
     written: list[T] = []
     refused: Refusals = []
     unresolved: list[Unresolved] = []
-    read_only = False
     for index, (ref, write) in enumerate(calls):
         try:
             written.append(write())
         except Unresolved as error:
             unresolved.append(error)
-        except ReadOnly:
-            read_only = True
         except (Problem, Invalid, Undefined, StoreError) as error:
             problem = translate(error, ref)
             if problem is None:
@@ -176,8 +192,6 @@ def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
         raise Unresolved(unresolved[0].ref, partial(_resolve_all, unresolved))
     if refused:
         raise combine(refused)
-    if read_only:
-        raise ReadOnly
     return written
 
 

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import cast
 
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, presentation, queries
-from rmctl.api.http.json_yaml import load_json
+from rmctl.api.http import audit, envelope, messages, presentation, projects, queries
 from rmctl.api.http.large_applies import list_warnings, turn_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import lists, patches, tables, watches, writes
+from rmctl.api.http.resources import limits, lists, patches, tables, watches, writes
 from rmctl.api.http.resources.references import References, warn_of_lost_volumes
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
@@ -55,7 +55,9 @@ class ResourceRoutes:
         kind, project = kind_of(request), project_of(request)
         if request.method == "POST":
             return await self._create(request, kind, project)
+        caller = messages.caller(request)
         listing = queries.listing(request.query_params, f"{kind.plural}/{project or ''}", kind.name)
+        listing = projects.restrict(listing, caller, kind)
         if queries.flag(request.query_params, "watch"):
             return await self._watch(request, kind, project, listing)
         revision = queries.revision(request.query_params)
@@ -69,12 +71,18 @@ class ResourceRoutes:
             lists.check_revision(tx, revision, exact=exact)
             tiers = read_tiers(tx) if names_tiers else NO_TIERS
             notices = (*pause_warnings(tx), *list_warnings(tx, kind.name, project)) if as_table else ()
-            return lists.page(tx, kind, project, listing), tiers, notices
+            page = lists.page(tx, kind, project, listing)
+            if caller.is_limited and not kind.namespaced:
+                page = replace(
+                    page, items=tuple(messages.dumps(projects.redact(one, caller)) for one in page.documents)
+                )
+            return page, tiers, notices
 
         corrupt: dict[Ref, None] = {}
         page, tiers, notices = await self._threads.read(read)
         warnings = list(notices)
-        warnings += [f"{ref} is left out: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in corrupt]
+        omitted = [ref for ref in corrupt if caller.sees(ref.project)]
+        warnings += [f"{ref} is left out: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in omitted]
         metadata: Document = {"resourceVersion": str(page.revision)}
         if page.token:
             metadata["continue"] = page.token
@@ -107,11 +115,12 @@ class ResourceRoutes:
             return show(tx, resources.get(tx, ref)), (*pause_warnings(tx), *turn_warnings(tx, ref)) if as_table else ()
 
         found, warnings = await self._threads.read(read)
-        return await self._respond(request, found, warnings=warnings)
+        return await self._respond(request, projects.redact(found, messages.caller(request)), warnings=warnings)
 
     async def _create(self, request: Request, kind: Kind, project: str | None) -> Response:
         options = write_options(request)
         submission = envelope.read(await messages.document(request), kind=kind, project=project)
+        projects.check_refs(messages.caller(request), [submission.ref])
         return await self._write(
             request, options, lambda tx: writes.create(tx, submission, options, self._references(tx))
         )
@@ -130,14 +139,14 @@ class ResourceRoutes:
         if media == patches.APPLY:
             if not request.query_params.get("fieldManager"):
                 raise bad_request("fieldManager: required to apply")
-            document = patches.read_apply(await messages.body(request))
+            document = await messages.parse_with(patches.read_apply, await messages.body(request))
             submission = envelope.read(document, kind=kind_of(request), project=ref.project or None, name=ref.name)
             return await self._write(
                 request, options, lambda tx: writes.apply(tx, submission, options, self._references(tx))
             )
         if media not in patches.MEDIA:
             raise queries.unsupported_media(media, patches.MEDIA)
-        patch = patches.read_patch(media, load_json(await messages.body(request)), kind_of(request))
+        patch = patches.read_patch(media, await messages.parse(await messages.body(request)), kind_of(request))
         return await self._write(
             request, options, lambda tx: writes.change(tx, ref, patch, options, self._references(tx))
         )
@@ -150,8 +159,12 @@ class ResourceRoutes:
             audit.record_write(tx, caller, written.resource, written.outcome, spec_moved=written.spec_moved)
             return written, show(tx, written.resource), pause_warnings(tx)
 
+        rehearse = (
+            kind_of(request).name in limits.ALWAYS_REHEARSED
+            or len(await messages.body(request)) > limits.SMALL_BODY_BYTES
+        )
         written, document, pause = await self._threads.write(
-            write_and_audit, dry_run=options.dry_run, try_first=kind_of(request).name == "reservation"
+            write_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
         code = 201 if written.outcome == "created" else 200
         response = await self._respond(
@@ -190,7 +203,7 @@ class ResourceRoutes:
 
     async def _read_options(self, request: Request) -> Document:
         body = await messages.body(request)
-        options = load_json(body) if body.strip() else {}
+        options = await messages.parse(body) if body.strip() else {}
         if not isinstance(options, dict) or not isinstance(options.get("preconditions") or {}, dict):
             raise bad_request("DeleteOptions: expected an object, and an object in preconditions")
         return options
@@ -203,10 +216,11 @@ class ResourceRoutes:
         )
         tiers = await self._tiers(kind) if as_table else NO_TIERS
 
-        def to_table(document: Document) -> Document:
-            return tables.of_one(document, now=now(), include=include, tiers=tiers)
+        def shape(document: Document) -> Document:
+            visible = projects.redact(document, messages.caller(request))
+            return tables.of_one(visible, now=now(), include=include, tiers=tiers) if as_table else visible
 
-        watch = read_watch(request.query_params, kind, project, listing, to_table if as_table else unchanged)
+        watch = read_watch(request.query_params, kind, project, listing, shape)
         lines = await watches.stream(watch, self._threads, self._hub)
         response = StreamingResponse(
             lines, media_type="application/json;stream=watch" if not as_table else messages.JSON
@@ -285,7 +299,8 @@ def ref_of(request: Request) -> Ref:
 
 
 def write_options(request: Request) -> WriteOptions:
-    return queries.write_options(request.query_params, request.headers.get("user-agent", ""))
+    options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
+    return replace(options, caller=messages.caller(request))
 
 
 def included_objects(request: Request) -> tables.Include:

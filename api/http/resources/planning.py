@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages, queries
 from rmctl.api.http.resources import batch, writes
-from rmctl.api.http.resources.admission import foresee
+from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
@@ -30,29 +30,25 @@ class PlanRoutes:
         return [Route(f"{ROOT}/plan", self.plan, methods=["POST"])]
 
     async def plan(self, request: Request) -> Response:
-        """Apply the batch in a transaction, ask the placer about its jobs, and roll back.
+        """Apply the batch to a draft, outside the writer, and ask the placer about its jobs.
 
         First the jobs that end or restart release their capacity. Then the documents are placed in their order, and
         each claims its capacity before the next one.
         """
-        body = await messages.document(request)
-        options, documents, project = batch.read_batch(
-            body, queries.write_options(request.query_params, request.headers.get("user-agent", ""))
-        )
-        submissions = batch.read_submissions(documents, project)
-        traced = queries.flag(request.query_params, "trace")
+        options, submissions, _ = await batch.read_request(request, planned=True)
+        caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
 
-        def apply_and_preview(tx: Tx) -> tuple[Document, tuple[str, ...]]:
+        def apply_and_preview(tx: Tx) -> Response:
+            fleet = copy_fleet(tx, self._services)
             results = batch.apply(tx, submissions, options, self._services.criteria)
             texts = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
-            return preview_changes(tx, self._services, results, traced=traced), (*pause_warnings(tx), *texts)
+            plan = plan_document(results, foresee(tx, self._services, fleet, results, caller, traced=traced))
+            return messages.json_response(plan, warnings=(*pause_warnings(tx), *texts))
 
-        plan, warnings = await self._threads.write(apply_and_preview, dry_run=True)
-        return messages.json_response({"kind": "Plan", "apiVersion": "rmctl/v1", **plan}, warnings=warnings)
+        return await self._threads.write(apply_and_preview, dry_run=True)
 
 
-def preview_changes(tx: Tx, services: Services, results: Sequence[writes.Written], *, traced: bool = False) -> Document:
+def plan_document(results: Sequence[writes.Written], seen: Foresight) -> Document:
     """The outcome of each write with the places of its jobs, the machines that would be bought, and the admission."""
-    seen = foresee(tx, services, results, traced=traced)
     items = [{**batch.result_document(written), **item} for written, item in zip(results, seen.items, strict=True)]
-    return {"items": items, **seen.bought, "admission": seen.admission}
+    return {"kind": "Plan", "apiVersion": "rmctl/v1", "items": items, **seen.bought, "admission": seen.admission}

@@ -15,13 +15,15 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.watches import BATCH, POLL_SECONDS, check_log, json_line
+from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.resources.registry import kind_named
-from rmctl.store import changes, effects, events, queue, resources
+from rmctl.store import changes, effects, events, queue, resources, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.events import EventRecord
 
@@ -30,14 +32,19 @@ MAX_EVENTS = 10_000
 
 @dataclass(frozen=True)
 class Scope:
-    """Selects the records of one resource, of a project together with the cluster-wide kinds, or all."""
+    """Selects the records of one resource, of a project together with the cluster-wide kinds, or all.
 
+    In any case it selects only records that the caller may see.
+    """
+
+    caller: Caller
     ref: Ref | None = None
     uid: str | None = None
     project: str | None = None
 
     def includes(self, ref: Ref) -> bool:
-        return self.ref in (None, ref) and (self.project is None or ref.project in (self.project, ""))
+        selected = self.ref in (None, ref) and (self.project is None or ref.project in (self.project, ""))
+        return selected and self.caller.sees(ref.project)
 
 
 class RecordRoutes:
@@ -64,17 +71,19 @@ class RecordRoutes:
             raise bad_request(f"limit: expected a number from 1 to {MAX_EVENTS}, got {limit}")
         uid = query.get("uid") or None
         project = query.get("project") or None if ref is None else None
-        after = queries.revision(query)
+        after, caller = queries.revision(query), messages.caller(request)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
-            found = events.list_for(tx, ref, uid=uid, project=project, limit=limit)
+            found = events.list_for(tx, ref, uid=uid, project=project, limit=limit, within=caller.projects)
             keys = resources.keys_of(tx, (event.ref for event in found))
             return [event_document(event, keys.get(event.ref)) for event in found], changes.head(tx)
 
         if queries.flag(query, "watch"):
             first, head = ([], after) if after else await self._threads.read(read)
             timeout = queries.number(query, "timeoutSeconds")
-            lines = self.stream_events(first[::-1], head, Scope(ref, uid, project), float(timeout) if timeout else None)
+            lines = self.stream_events(
+                first[::-1], head, Scope(caller, ref, uid, project), float(timeout) if timeout else None
+            )
             return StreamingResponse(lines, media_type="application/json;stream=watch")
         items, head = await self._threads.read(read)
         return messages.json_response(_list("EventList", items, head))
@@ -82,7 +91,7 @@ class RecordRoutes:
     async def effects(self, request: Request) -> Response:
         """Newest first; with `uid`, those of one resource, oldest first."""
         uid = request.query_params.get("uid")
-        scope = Scope(project=request.query_params.get("project") or None)
+        scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
             stored = effects.list_of(tx, uid) if uid else effects.list_all(tx)
@@ -95,7 +104,7 @@ class RecordRoutes:
 
     async def queue(self, request: Request) -> Response:
         """Ordered by due time."""
-        scope = Scope(project=request.query_params.get("project") or None)
+        scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
             rows = {Ref(row.kind, row.name, row.project): row._mapping for row in queue.list_all(tx)}
@@ -214,6 +223,14 @@ def effect_document(effect: EffectRecord, key: str | None = None) -> Document:
         **{name: None if at is None else rfc3339(at) for name, at in times.items()},
     }
     return {key: value for key, value in document.items() if value is not None}
+
+
+def get_run(tx: Tx, run_id: str, caller: Caller) -> RunRecord:
+    """Raises a 404 problem, also for a run in a project that the caller may not see."""
+    run = workflow_runs.by_id(tx, run_id)
+    if run is None or not caller.sees(run.owner.project):
+        raise Problem(404, "NotFound", f'run "{printable(run_id)}": not found')
+    return run
 
 
 def owner_document(owner: Ref, key: str | None) -> Document:

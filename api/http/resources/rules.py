@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from copy import deepcopy
 from typing import Any
 
 from rmctl.api.http.envelope import Submission
@@ -164,8 +165,9 @@ def check_spec(
     unknown = [error for error in errors if error.unknown]
     if validation == "Strict" or not unknown:
         return spec, errors, []
+    spec = deepcopy(spec)
     for error in unknown:
-        spec = _without(spec, _steps(error.path.removeprefix("spec")))
+        _remove(spec, _steps(error.path.removeprefix("spec")))
     pruned, left, _ = check_spec(kind, spec, "Strict", new=new)
     return pruned, left, [error.message for error in unknown] if validation == "Warn" else []
 
@@ -174,12 +176,12 @@ def _steps(path: str) -> list[str | int]:
     return [int(step[2]) if step[2] else step[1] for step in STEP.finditer(path)]
 
 
-def _without(value: Any, steps: list[str | int]) -> Any:
+def _remove(value: Any, steps: list[str | int]) -> None:
     head, *rest = steps
     if isinstance(value, dict) and head in value:
-        if not rest:
-            return {key: inner for key, inner in value.items() if key != head}
-        return {**value, head: _without(value[head], rest)}
-    if isinstance(value, list) and isinstance(head, int) and head < len(value) and rest:
-        return [*value[:head], _without(value[head], rest), *value[head + 1 :]]
-    return value
+        if rest:
+            _remove(value[head], rest)
+        else:
+            del value[head]
+    elif isinstance(value, list) and isinstance(head, int) and head < len(value) and rest:
+        _remove(value[head], rest)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from dataclasses import replace as replace_with
-from typing import Any, Literal
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
+from rmctl.api.http import projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
     Cause,
@@ -30,6 +32,7 @@ from rmctl.api.http.resources.references import (
     warn_of_unshared_volumes,
 )
 from rmctl.controllers import admission
+from rmctl.controllers.admission import Lookups
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
@@ -44,8 +47,8 @@ from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
-from rmctl.resources.resource import Resource, Status
-from rmctl.resources.validation import Invalid
+from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, managed_fields
@@ -75,6 +78,16 @@ class Written:
 
     def with_warnings(self, warnings: Iterable[str]) -> Written:
         return replace_with(self, warnings=(*self.warnings, *warnings))
+
+
+class _Checked(NamedTuple):
+    """A spec after validation. `status` is the initial status of a custom resource."""
+
+    document: Document
+    parsed: Spec | None = None
+    status: Status | None = None
+    errors: Sequence[FieldError] = ()
+    warnings: Sequence[str] = ()
 
 
 Write = Callable[[Tx], Written]
@@ -154,7 +167,7 @@ def apply(
     field_ownership.store_apply(tx, live.uid, options.manager, mine, owners, [conflict.path for conflict in taken])
     managed_fields.put_last_applied(tx, live.uid, options.manager, desired)
     more += _warn_of_pause(tx, written) + _warn_of_undone(tx, live, written)
-    result = _result(tx, live, written, [*warnings, *more], lookups)
+    result = _result(tx, live, written, [*warnings, *more], options, lookups)
     return replace_with(result, kept=field_ownership.kept_fields(left, desired, current))
 
 
@@ -172,7 +185,7 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
 def set_back(tx: Tx, live: Stored, desired: Document, options: WriteOptions, lookups: References) -> Written:
     """Replace a resource by an earlier state, and leave the owners of its fields to the caller. Raises a problem."""
     written, warnings = _store(tx, live.ref, live, desired, options, lookups)
-    return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], lookups)
+    return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], options, lookups)
 
 
 def restore(
@@ -227,7 +240,7 @@ def _update(
         )
     if written.generation != live.generation:  # else the write may be the pause itself
         more += _warn_of_pause(tx, written)
-    result = _result(tx, live, written, [*warnings, *more], lookups)
+    result = _result(tx, live, written, [*warnings, *more], options, lookups)
     if live.ref.kind == "bundle" and written.spec.restarted_at != live.spec.restarted_at:  # the caller asks for it
         return replace_with(result, interrupted=result.interrupted._replace(restarts=()))
     return result
@@ -250,27 +263,15 @@ def _store(
     moved = live is None or not merge.same(live.document, spec)
     if live is not None and live.deletion_timestamp is not None and not (moved and ref.kind == "bundle"):
         raise being_deleted(ref, live.deletion_timestamp)
-    warnings: list[str] = []
-    initial_status: Status | None = None
-    parsed = None
+    checked = _Checked(spec)
     errors = rules.system_label_errors(live, labels)
     if moved:
-        _check_size(ref, spec)
-        spec, found, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
-        errors += found
-        if live is not None:
-            errors += rules.immutable_errors(live, spec)
-        if not found:
-            parsed = BY_NAME[ref.kind].spec.model_validate(spec)
-            errors += new_value_errors(parsed, None if live is None else live.spec)
-            try:
-                initial_status = _propose_status(ref, spec)
-                warnings += admission.check(ref, parsed, lookups)
-                warnings += warn_of_unshared_volumes(parsed, None if live is None else live.spec)
-            except Invalid as error:
-                errors += error.errors
-    if errors:
-        raise invalid(errors, ref)
+        check = partial(_check_spec, ref, live, spec, options)
+        inputs = (spec, None if live is None else live.document)
+        checked = options.memo.recall(("spec", ref), inputs, lookups, check) if ref.kind in BUILT_IN else check(lookups)
+    if errors or checked.errors:
+        raise invalid([*errors, *checked.errors], ref)
+    spec, warnings = checked.document, list(checked.warnings)
     if live is None and ref.kind == "job":
         raise rules.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be created")
     if live is None:
@@ -283,14 +284,33 @@ def _store(
             labels=labels,
             annotations=annotations,
             finalizers=system.finalizers,
-            status=initial_status,
+            status=checked.status,
             generation=generation,
-            spec=parsed,
+            spec=checked.parsed,
         )
         return made, warnings
     if live.deletion_timestamp is not None:
         live = resources.cancel_deletion(tx, live, spec)
     return resources.replace(tx, live, document=spec, labels=labels, annotations=annotations), warnings
+
+
+def _check_spec(ref: Ref, live: Stored | None, spec: Document, options: WriteOptions, lookups: Lookups) -> _Checked:
+    """Validate a new or changed spec. It reads the store only through `lookups`, so that the result can be reused."""
+    _check_size(ref, spec)
+    spec, malformed, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
+    errors = [*malformed, *(() if live is None else rules.immutable_errors(live, spec))]
+    if malformed:
+        return _Checked(spec, errors=errors)
+    parsed, before = BY_NAME[ref.kind].spec.model_validate(spec), None if live is None else live.spec
+    if options.caller is not None:
+        projects.check_spec(options.caller, parsed)
+    errors += new_value_errors(parsed, before)
+    try:
+        status = _propose_status(ref, spec)
+        warnings += admission.check(ref, parsed, lookups)
+    except Invalid as error:
+        return _Checked(spec, errors=[*errors, *error.errors])
+    return _Checked(spec, parsed, status, errors, [*warnings, *warn_of_unshared_volumes(parsed, before)])
 
 
 def _propose_status(ref: Ref, spec: Document) -> Status | None:
@@ -313,16 +333,27 @@ def _check_size(ref: Ref, spec: Document) -> None:
         raise Problem(422, "Invalid", message, ref=ref, causes=[Cause(message, "spec")])
 
 
-def _result(tx: Tx, live: Stored, written: Stored, warnings: list[str], lookups: References) -> Written:
+def _result(
+    tx: Tx, live: Stored, written: Stored, warnings: list[str], options: WriteOptions, lookups: References
+) -> Written:
+    # The report reads every affected job. It is only informative, so that of the rehearsal is recent enough.
+    inputs = (live.uid, live.generation, written.document, written is live)
+    report = partial(_affected_jobs, tx, live, written)
+    stopped, interrupted = options.memo.recall(("jobs", live.ref), inputs, lookups, report)
     if written is live:
-        warnings += _warn_of_stopped_jobs(tx, live) if live.ref.kind == "bundle" else ()
-        return Written(live, "unchanged", tuple(warnings), hint=_hint_for_unchanged(live))
+        return Written(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
     moved = written.generation != live.generation
-    if moved and (live.ref.kind == "bundle" or stopped_jobs(tx, live)):  # a job that was stopped before this write
-        warnings += _warn_of_stopped_jobs(tx, written)
-    interrupted = interrupted_jobs(tx, written, lookups) if moved else UNINTERRUPTED
     changes = _spare_changes(live, written) if live.ref.kind == "spare-pool" else ()
-    return Written(written, "configured", tuple(warnings), interrupted, changes=changes, spec_moved=moved)
+    return Written(written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_moved=moved)
+
+
+def _affected_jobs(tx: Tx, live: Stored, written: Stored, lookups: Lookups) -> tuple[list[str], Interrupted]:
+    """Warnings about jobs that stay stopped, and the jobs that the write interrupts."""
+    is_bundle = live.ref.kind == "bundle"
+    if written.generation == live.generation:
+        return _warn_of_stopped_jobs(tx, live) if is_bundle and written is live else [], UNINTERRUPTED
+    was_stopped = is_bundle or stopped_jobs(tx, live)  # a job that was stopped before this write
+    return _warn_of_stopped_jobs(tx, written) if was_stopped else [], interrupted_jobs(tx, written, lookups)
 
 
 def _spare_changes(live: Stored, written: Stored) -> tuple[SpareChange, ...]:

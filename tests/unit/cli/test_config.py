@@ -199,3 +199,15 @@ def test_the_proxy_passes_on_pages_alone(api: FakeApi) -> None:
     assert (page.text, page.headers["set-cookie"], "x-other" in page.headers) == ("<p>page", "a=b", False)
     assert (codes, changed) == ([404, 404, 404, 404], [404, 501])
     assert [one.path for one in api.requests] == ["/ui", "/ui/nowhere"]
+
+
+def test_each_project_flag_limits_a_token(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on(f"POST {USERS}", issued())
+    assert rmctl("-p", "shop", "config", "token", "ana", "--role", "viewer", "--project=blog", "-p", "docs").code == 0
+    (sent,) = api.sent("POST", USERS)
+    assert sent.body["projects"] == ["shop", "blog", "docs"]
+
+
+def test_a_limited_kubeconfig_needs_a_project(rmctl: Rmctl) -> None:
+    ran = rmctl("config", "kubeconfig", "--limited")
+    assert (ran.code, ran.err) == (2, "rmctl: error: --limited: requires at least one -p PROJECT\n")

@@ -261,3 +261,16 @@ def test_a_plan_names_the_image_that_a_node_has_to_pull(store: Store) -> None:
             (found,) = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
         pulls[image] = (found.answer, found.pulls)
     assert pulls == {"nginx:1.26": ("placed", ""), "nginx:1.27": ("placed", "nginx:1.27")}
+
+
+def test_identical_unschedulable_jobs_share_one_search_for_advice(store: Store, monkeypatch) -> None:
+    entries = (a_job_entry("web", count=3), a_job_entry("db", requirements={"requiredCapabilities": ["ssd"]}))
+    bundle = store.write(lambda tx: resources.replace(tx, resources.get(tx, BUNDLE), document=a_bundle(*entries)))
+    fleet, searched = Fleet(store), []
+    fleet.hydrate()
+    monkeypatch.setattr(
+        "rmctl.controllers.planning.preview.would_fit", lambda asked, *_: searched.append(asked.job) or ()
+    )
+    with store.read() as tx:
+        found = preview(tx, bundle, fleet, PlannedFleet(fleet.scratch()))
+    assert (searched, [one.missing for one in found]) == (["web", "db"], [(), (), (), ("ssd",)])

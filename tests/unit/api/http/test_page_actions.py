@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import secrets
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -136,9 +138,27 @@ def test_many_jobs_end_only_after_their_bundle_is_typed(served):
     assert "deletionTimestamp" in served.get("bundles/ch-1")["metadata"]
 
 
-def test_a_token_ends_after_ten_minutes():
-    forms, purpose = Forms("key"), Purpose("ben", "/ui/x", "uid", "1")
-    token = forms.issue(purpose, 1000.0)
-    assert forms.spend(token, purpose, 1000.0 + VALID_SECONDS) == "the question is older than 10 minutes"
-    assert forms.spend(token, purpose, 999.0 + VALID_SECONDS) == ""
-    assert forms.spend(token, purpose, 999.0 + VALID_SECONDS) == "this form has been sent already"
+@pytest.mark.anyio
+async def test_a_token_works_once_on_any_server_and_ends_after_ten_minutes(served):
+    one, other = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
+    purpose, now = Purpose("ben", "/ui/x", "uid", "1"), float(int(time.time()))
+    token = await one.issue(purpose, now)
+    assert await other.spend(token, purpose, now + VALID_SECONDS) == "the question is older than 10 minutes"
+    assert await other.spend(token, purpose, now - 1 + VALID_SECONDS) == ""
+    for forms in (one, other):
+        assert await forms.spend(token, purpose, now - 1 + VALID_SECONDS) == "this form has been sent already"
+
+
+@pytest.mark.anyio
+async def test_the_result_of_an_action_shows_on_any_server_but_only_to_its_reader(served):
+    one, other = (Forms(served.app.state.threads, secrets.token_urlsafe) for _ in range(2))
+    sealed = await one.seal_message("ben", "bundle/ch-1 is being restarted.")
+    opened = [await other.open_message(*asked) for asked in (("ben", sealed), ("eve", sealed), ("ben", f"A{sealed}"))]
+    assert opened == ["bundle/ch-1 is being restarted.", "", ""]
+
+
+@pytest.mark.parametrize("foreign", ['prefs={"a":1,"b":"c"}', "flag", 'open="quote', "a b=c; =d"])
+def test_a_cookie_of_another_program_does_not_lock_the_reader_out(served, foreign):
+    with browse(served) as ben:
+        ((name, secret),) = ben.cookies.items()
+        assert ben.get("/ui", headers={"Cookie": f"{foreign}; {name}={secret}; {foreign}"}).status_code == 200

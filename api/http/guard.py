@@ -1,0 +1,96 @@
+"""The checks that run before every route: role, projects and dry run, as the table in `roles` declares them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import wraps
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from rmctl.api.http import messages, projects, roles
+from rmctl.api.http.audit import RefusedRequests
+from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
+from rmctl.api.http.problems import Denied, Problem, bad_request
+from rmctl.api.http.roles import Permission, Reach
+from rmctl.api.http.services import Caller
+from rmctl.resources.registry import kind_named, kind_of_plural
+
+Endpoint = Callable[[Request], Awaitable[Response]]
+SAFE_METHODS = ("GET", "HEAD")
+
+
+def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
+    """The same route behind its checks.
+
+    A route that `roles` does not list is for admins only, is closed to limited tokens, and refuses dry runs.
+    """
+    endpoint: Endpoint = route.endpoint
+
+    @wraps(endpoint)
+    async def checked(request: Request) -> Response:
+        permission = roles.need(route.path, request.method)
+        if route.path in roles.OPEN:
+            await _check_dry_run(request, permission, in_body=False)  # the body of a webhook is its sender's
+            return await endpoint(request)
+        caller = messages.caller(request)
+        try:
+            authorize(caller, permission, request.path_params, request.query_params)
+            await _check_dry_run(request, permission, in_body=True)
+            return await endpoint(request)
+        except Denied as denied:
+            await refused_requests.record_known(caller, denied.message, request.method, request.url.path)
+            raise
+
+    return Route(route.path, checked, methods=list(route.methods) if route.methods else None)
+
+
+def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], query: Mapping[str, str]) -> None:
+    """Raises Denied. `path` and `query` are the parameters of the request."""
+    plural = printable(path.get("plural", ""))
+    if not roles.allows(caller, permission):
+        raise roles.refusal(caller, permission, plural)
+    if not caller.is_limited or permission.reach is Reach.NO_PROJECT:
+        return
+    if permission.reach is Reach.FLEET:
+        raise projects.refusal(caller, permission.action(plural))
+    if permission.reach is Reach.FILTERED:
+        named = path.get("project") or query.get("project")
+        if named:
+            projects.check_project(caller, named)
+        return
+    kind = kind_of_plural(path["plural"]) if "plural" in path else kind_named(path.get("kind", ""))
+    if kind is not None and not kind.namespaced:
+        is_redacted = permission.redacts and kind.name in projects.SHARED_KINDS
+        if not is_redacted:
+            raise projects.refusal(caller, permission.action(kind.plural))
+        return
+    source = path if permission.reach is Reach.PATH else query
+    projects.check_project(caller, source.get("project") or DEFAULT_PROJECT)
+
+
+async def _check_dry_run(request: Request, permission: Permission, *, in_body: bool) -> None:
+    """Raises a 400 problem if the request asks for a dry run, and the route would carry it out for real."""
+    if request.method in SAFE_METHODS:
+        return
+    values = request.query_params.getlist("dryRun")
+    if len(set(values)) > 1:
+        raise bad_request("dryRun: given more than once, with different values")
+    if not permission.dry_run and (any(values) or (in_body and await _body_asks_for_dry_run(request))):
+        raise bad_request(
+            f"dryRun: {request.method} {printable(request.url.path)} does not support dry runs; nothing was changed",
+            hint="omit dryRun to carry out the request",
+        )
+
+
+async def _body_asks_for_dry_run(request: Request) -> bool:
+    """kubectl sends the option in the body of a DELETE, and several routes ignore unknown fields."""
+    body = await messages.body(request)
+    if b"dryRun" not in body:
+        return False
+    with suppress(Problem):  # the route reports a malformed body
+        document = await messages.parse(body, messages.media_type(request))
+        return isinstance(document, dict) and bool(document.get("dryRun"))
+    return False

@@ -1,0 +1,69 @@
+"""Limits on the work that one request can cause. They count jobs after expansion, and are checked before validation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from rmctl.api.http.problems import Problem
+from rmctl.resources import canonical_json
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job_entry import MOST_JOBS
+from rmctl.resources.names import Ref
+
+MAX_JOBS = 50_000
+MAX_PLANNED_JOBS = 20_000
+"""For requests that also preview the placement of each job."""
+MAX_JOB_MIB = 256
+SMALL_DOCUMENTS = 32
+SMALL_JOBS = 64
+SMALL_JOB_BYTES = 256 * 1024
+SMALL_BODY_BYTES = 16 * 1024
+"""For a write of a single resource."""
+ALWAYS_REHEARSED = ("reservation", "template")
+"""A refused reservation must not wait for the writer, and a template affects any number of bundles."""
+SPLIT = "split the documents over several requests"
+
+
+class Size(NamedTuple):
+    """`job_bytes` is the size of all job entries, each counted once per job that it expands to."""
+
+    jobs: int
+    job_bytes: int
+
+
+def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
+    """Raises a 413 problem if the specs expand to more than one request may write or, with `planned`, preview."""
+    size = measure(specs)
+    limit = MAX_PLANNED_JOBS if planned else MAX_JOBS
+    if size.jobs > limit:
+        message = f"the request expands to {size.jobs:,} jobs; the limit for {'a plan' if planned else 'a request'}"
+        raise Problem(413, "RequestEntityTooLarge", f"{message} is {limit:,}", hint=SPLIT)
+    if size.job_bytes > MAX_JOB_MIB * 1024**2:
+        message = (
+            f"the request expands to {size.job_bytes // 1024**2:,} MiB of job specs; the limit is {MAX_JOB_MIB} MiB"
+        )
+        raise Problem(413, "RequestEntityTooLarge", message, hint=SPLIT)
+    return size
+
+
+def needs_rehearsal(specs: Mapping[Ref, Document], size: Size) -> bool:
+    """Whether to validate a write outside the writer first. Small writes are quicker without."""
+    is_large = len(specs) > SMALL_DOCUMENTS or size.jobs > SMALL_JOBS or size.job_bytes > SMALL_JOB_BYTES
+    return is_large or any(ref.kind in ALWAYS_REHEARSED for ref in specs)
+
+
+def measure(specs: Mapping[Ref, Document]) -> Size:
+    entries = list(_entries(spec for ref, spec in specs.items() if ref.kind == "bundle"))
+    return Size(sum(jobs for jobs, _ in entries), sum(jobs * canonical_json.size(entry) for jobs, entry in entries))
+
+
+def _entries(bundles: Iterable[Document]) -> Iterator[tuple[int, Document]]:
+    """Each entry with its number of jobs. Invalid values count as one job, so that validation gets to report them."""
+    for spec in bundles:
+        entries, replicas = spec.get("jobs"), 1 if spec.get("resiliencePolicy") is None else 2
+        for entry in entries if isinstance(entries, list) else ():
+            fields = entry if isinstance(entry, dict) else {}
+            count = fields.get("count")
+            is_valid = isinstance(count, int | float) and 1 <= count <= MOST_JOBS
+            yield replicas * (int(fields["count"]) if is_valid else 1), fields

@@ -1,0 +1,21 @@
+"""The reader of previews, which run outside the writer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.resources.names import Ref
+from rmctl.resources.records.machine import SoldOut
+from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import has_new_spec
+
+
+class PlanReader(SnapshotReader):
+    def __init__(self, tx: Tx, fleet: Fleet) -> None:
+        super().__init__(tx, fleet, 0.0)
+
+    def sold_out(self, pool: str) -> Sequence[SoldOut]:
+        """Changing a pool clears its capacity errors. A draft discards that write, so the effect is applied here."""
+        return () if has_new_spec(self._tx, Ref("pool", pool)) else super().sold_out(pool)

@@ -1,0 +1,185 @@
+"""`python -m tests.overload`: oversized requests against a real server under a 2 GB memory cap.
+
+Each request must be answered or refused as expected, while a concurrent write never waits for 2 seconds and a job that
+stops on disconnect keeps its process. Prints a table, and exits 1 on a miss. Arguments select cases by substring.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import httpx
+
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.http_serving import API, a_document
+from tests.support.waiting import until
+
+MEMORY_BYTES = 2 * 1024**3
+MAX_WAIT_SECONDS = 2.0
+PROBE_INTERVAL_SECONDS = 0.05
+WITNESS = f"{API}/jobs/witness.primary.main"
+ROW = "{:<36} {:>8} {:>7} {:>9} {:>11} {:>11} {:>9}  {}"
+
+
+class Case(NamedTuple):
+    name: str
+    route: str
+    documents: Callable[[], list[dict[str, Any]]]
+    status: int
+
+
+def bundles(name: str, number: int, **entry: Any) -> Callable[[], list[dict[str, Any]]]:
+    """The jobs fit no node, so that the machine is not flooded with processes."""
+    job = a_job_entry("main", command=["true"], requirements={"requiredCapacity": 1000}, **entry)
+    return lambda: [a_document(name=f"{name}-{at}", spec=a_bundle(job, pool="default")) for at in range(number)]
+
+
+def unclosed(repeats: int) -> Callable[[], list[dict[str, Any]]]:
+    return bundles(f"unclosed-{repeats}", 1, env={"A": "${" * repeats})
+
+
+CASES = (
+    Case("plan, 100 bundles of 64 jobs", "plan", bundles("a", 100, count=64), 200),
+    Case("plan, 1,000 bundles of 64 jobs", "plan", bundles("a", 1000, count=64), 413),
+    Case("plan, 10,000 bundles of 64 jobs", "plan", bundles("a", 10_000, count=64), 400),
+    Case("apply, 1,000 bundles of 64 jobs", "batch", bundles("a", 1000, count=64), 413),
+    Case("apply, 10,000 bundles of 64 jobs", "batch", bundles("a", 10_000, count=64), 400),
+    *(Case(f'plan, "${{" x {n:,}', "plan", unclosed(n), 200) for n in (5000, 10_000, 20_000, 50_000)),
+    *(Case(f'plan, "${{" x {n:,}', "plan", unclosed(n), 422) for n in (100_000, 200_000)),
+    Case('apply, "${" x 50,000', "batch", unclosed(50_000), 200),
+    Case('apply, "${" x 500,000', "batch", unclosed(500_000), 422),
+    Case("apply, 50,000 bundles of 1 job", "batch", bundles("b", 50_000), 413),
+    Case("apply, 5,000 bundles of 1 job", "batch", bundles("b", 5000), 200),
+    Case("apply, 160 bundles of 64 jobs", "batch", bundles("c", 160, count=64), 200),
+)
+"""Applies that succeed come last: the server reconciles their jobs from then on."""
+
+
+def main(words: list[str]) -> int:
+    print(ROW.format("request", "KB", "status", "took", "write wait", "of it CPU", "peak RSS", "result"))
+    results = list(run([case for case in CASES if not words or any(word in case.name for word in words)]))
+    return 0 if results and all(results) else 1
+
+
+def run(cases: list[Case]) -> Iterator[bool]:
+    with a_fleet() as fleet:
+        # glibc reserves 64 MB of address space per thread arena, which the cap would count although it is not memory.
+        fleet.environment["MALLOC_ARENA_MAX"] = "2"
+        server = fleet.server().popen
+        resource.prlimit(server.pid, resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+        fleet.agent("node-a")
+        with connect(fleet) as client:
+            witness = start_witness(client)
+            for case in cases:
+                body = json.dumps({"documents": case.documents()}, separators=(",", ":")).encode()
+                with WriteProbe(fleet, server.pid) as probe:
+                    began = time.monotonic()
+                    status = post(client, case.route, body)
+                    took = time.monotonic() - began
+                misses = [
+                    *([f"expected {case.status}"] if status != case.status else []),
+                    *(["a write was blocked"] if probe.longest >= MAX_WAIT_SECONDS else []),
+                    *(["a write failed"] if probe.failed else []),
+                    *(["the job was interrupted"] if attempt_of(client) != witness else []),
+                ]
+                cells = (
+                    f"{len(body) // 1000:,}",
+                    status,
+                    f"{took:.2f} s",
+                    f"{probe.longest:.2f} s",
+                    f"{probe.cpu:.2f} s",
+                    peak(server.pid),
+                )
+                print(ROW.format(case.name, *cells, f"MISS: {', '.join(misses)}" if misses else "ok"), flush=True)
+                yield not misses
+
+
+def connect(fleet: Fleet) -> httpx.Client:
+    transport = httpx.HTTPTransport(uds=str(fleet.folder / "rmctl.sock"), verify=False)
+    return httpx.Client(transport=transport, base_url="http://rmctl", timeout=120)
+
+
+def start_witness(client: httpx.Client) -> object:
+    """Start a job that its agent stops if heartbeats go unanswered."""
+    job = a_job_entry("main", command=["sleep", "10000"], onDisconnect="stop", requirements={"requiredCapacity": 0.1})
+    document = a_document(name="witness", spec=a_bundle(job, pool="default"))
+    client.post(f"{API}/bundles", json=document).raise_for_status()
+    until(lambda: client.get(WITNESS).json().get("status", {}).get("phase") == "running")
+    return attempt_of(client)
+
+
+def attempt_of(client: httpx.Client) -> object:
+    status = client.get(WITNESS).json()["status"]
+    return status["phase"], status.get("attempt"), status.get("pid")
+
+
+def post(client: httpx.Client, route: str, body: bytes) -> int:
+    """The status of the response; 0 if the server sent none."""
+    try:
+        return client.post(f"{API}/{route}", content=body, headers={"Content-Type": "application/json"}).status_code
+    except httpx.TransportError:
+        return 0
+
+
+def peak(pid: int) -> str:
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return f"{int(fields['VmHWM'].split()[0]) // 1024} MiB"
+
+
+def cpu_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+class WriteProbe:
+    """Keeps changing a label, and records the longest time that a change took.
+
+    `cpu` is the CPU time that the server used meanwhile. A much smaller value than `longest` means a busy machine.
+    """
+
+    def __init__(self, fleet: Fleet, pid: int) -> None:
+        self._pid = pid
+        self.cpu = 0.0
+        self._fleet = fleet
+        self._done = threading.Event()
+        self._thread = threading.Thread(target=self._write)
+        self.longest = 0.0
+        self.failed = False
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self._done.set()
+        self._thread.join()
+
+    def _write(self) -> None:
+        headers = {"Content-Type": "application/merge-patch+json"}
+        with connect(self._fleet) as client:
+            while True:
+                is_last, began, cpu = self._done.is_set(), time.monotonic(), cpu_seconds(self._pid)
+                patch = {"metadata": {"labels": {"probe": str(time.monotonic_ns())}}}
+                try:
+                    client.patch(f"{API}/bundles/witness", json=patch, headers=headers).raise_for_status()
+                except httpx.HTTPError:
+                    self.failed = True
+                waited = time.monotonic() - began
+                if waited > self.longest:
+                    self.longest, self.cpu = waited, cpu_seconds(self._pid) - cpu
+                if is_last:
+                    return
+                self._done.wait(PROBE_INTERVAL_SECONDS)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

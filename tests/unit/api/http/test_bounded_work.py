@@ -1,0 +1,137 @@
+"""Plans and validation stay out of the writer, and requests are limited by the jobs that they expand to."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.memo import Memo
+from rmctl.api.http.resources.references import References
+from rmctl.controllers import admission
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import Draft, has_new_spec
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.http_serving import API, Served, a_document, serving
+
+
+@pytest.fixture(scope="module")
+def served() -> Iterator[Served]:
+    with serving() as found:
+        found.put_pool()
+        yield found
+
+
+def bundles(name: str, number: int, *, backup: bool = False, **entry: Any) -> list[dict[str, Any]]:
+    spec = a_bundle(a_job_entry(**entry), **({"resiliencePolicy": {}} if backup else {}))
+    return [a_document(name=f"{name}-{at}", spec=spec) for at in range(number)]
+
+
+@pytest.mark.parametrize(
+    ("route", "documents", "message"),
+    [
+        ("batch", bundles("a", 782, count=64), "50,048 jobs; the limit for a request is 50,000"),
+        ("batch", bundles("a", 391, count=64, backup=True), "50,048 jobs; the limit for a request is 50,000"),
+        ("plan", bundles("a", 313, count=64), "20,032 jobs; the limit for a plan is 20,000"),
+        ("batch?dryRun=All&admission=1", bundles("a", 313, count=64), "20,032 jobs; the limit for a plan is 20,000"),
+        ("batch", bundles("a", 45, count=64, env={"A": "x" * 100_000}), "275 MiB of job specs; the limit is 256 MiB"),
+    ],
+)
+def test_limits_count_expanded_jobs(served, route, documents, message):
+    commits = served.store.writer.commits
+    answer = served.client.post(f"{API}/{route}", json={"documents": documents})
+    assert (answer.status_code, answer.json()["message"]) == (413, f"the request expands to {message}")
+    assert served.store.writer.commits == commits
+
+
+def test_an_invalid_count_is_reported_as_such(served):
+    answer = served.apply(*bundles("a", 1, count=10**9))
+    assert (answer.status_code, answer.json()["details"]["causes"][0]["field"]) == (422, "spec.jobs[0].count")
+
+
+def test_writes_proceed_while_a_plan_is_running():
+    planning, written = threading.Event(), threading.Event()
+
+    def plan(*_arguments: Any) -> tuple[()]:
+        planning.set()
+        written.wait()
+        return ()
+
+    with serving(plan=plan) as served:
+        served.put_pool()
+        body = {"documents": [a_document()]}
+        planner = threading.Thread(target=lambda: served.client.post(f"{API}/plan", json=body))
+        planner.start()
+        planning.wait()
+        answer = served.apply(a_document())
+        written.set()
+        planner.join()
+    assert answer.json()["items"][0]["outcome"] == "created"
+
+
+def test_a_large_apply_expands_no_bundle_in_the_writer(served, monkeypatch):
+    threads: list[str] = []
+
+    def expand(*arguments: Any, real: Any = admission.expand) -> Any:
+        threads.append(threading.current_thread().name.partition("_")[0])
+        return real(*arguments)
+
+    monkeypatch.setattr(admission, "expand", expand)
+    for command in ("first", "second"):
+        assert served.apply(*bundles("large", 3, count=32, command=[command])).is_success
+    assert set(threads) == {"http-rehearse"}
+
+
+def test_a_large_apply_with_an_error_never_takes_the_write_lock(served):
+    with served.store.transaction():
+        assert served.apply(*bundles("bad", 3, count=32, template="none")).status_code == 422
+
+
+def test_a_result_is_reused_until_its_inputs_or_lookups_change(served):
+    memo, computed = Memo(), []
+
+    def recall(tx: Tx, inputs: int) -> None:
+        memo.recall("key", inputs, References(tx), lambda lookups: computed.append((inputs, lookups.pool("later"))))
+
+    for inputs in (1, 1, 2):
+        served.store.write(lambda tx, inputs=inputs: recall(tx, inputs))
+    served.put_pool("later")
+    served.store.write(lambda tx: recall(tx, 2))
+    assert computed == [(1, None), (2, None), (2, a_pool())]
+
+
+def test_a_draft_reads_its_own_writes_like_a_real_transaction_and_stores_nothing(served):
+    kept, changed, removed, new = (Ref("bundle", name, "drafts") for name in ("kept", "changed", "removed", "new"))
+    for ref in (kept, changed, removed):
+        served.store.write(lambda tx, ref=ref: resources.create(tx, ref, a_bundle(), labels={"a": "1"}))
+
+    def observe(tx: Tx) -> tuple[object, ...]:
+        return (
+            [(one.name, one.generation) for one in resources.list_all(tx, "bundle", "drafts")],
+            [one.name for one in resources.labelled(tx, "bundle", "a", "1")],
+            [getattr(resources.find(tx, ref), "generation", None) for ref in (kept, changed, removed, new)],
+        )
+
+    def write(tx: Tx) -> tuple[object, ...]:
+        resources.create(tx, new, a_bundle(), labels={"a": "1"})
+        resources.replace(tx, resources.get(tx, changed), document=a_bundle(priority=1), labels={})
+        resources.request_deletion(tx, resources.get(tx, removed))
+        return observe(tx)
+
+    before = served.store.write(observe)
+    with served.store.read() as snapshot:
+        draft = Draft(snapshot, lambda: "uid", lambda: None)
+        drafted = write(draft)
+        assert [has_new_spec(draft, ref) for ref in (kept, changed, new)] == [False, True, True]
+    assert served.store.write(observe) == before
+    assert served.store.write(write) == drafted != before
+
+
+def test_a_plan_that_runs_past_its_deadline_is_refused(served, monkeypatch):
+    monkeypatch.setattr("rmctl.api.http.threads.DRAFT_SECONDS", -1.0)
+    answer = served.client.post(f"{API}/plan", json={"documents": [a_document()]})
+    assert (answer.status_code, answer.json()["reason"]) == (504, "Timeout")

@@ -1,0 +1,252 @@
+"""Every route of the router under a dry run and under a token that is limited to projects."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import httpx
+import pytest
+
+from rmctl.api.http import roles
+from rmctl.api.http.roles import Reach
+from rmctl.api.http.services import Caller
+from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
+from rmctl.store import events, resources
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db.transaction import Tx
+from tests.support.builders import a_job_spec
+from tests.support.http_serving import API, Served, a_document, serving
+
+SECRET = "vault"
+"""Appears in every name and message of the project `bank`, and in no request."""
+TOKENS = {"limited": Caller("ana", "admin", frozenset({"shop", "blog"})), "full": Caller("ben")}
+MEANINGS = {"key": "k", "event": "1", "run": "r", "action": "restart"}
+KINDS = (("bundle", "bundles", "web"), ("job", "jobs", "web.primary.web"), ("node", "nodes", "n1"))
+WRITES = ("POST", "PUT", "PATCH", "DELETE")
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+    """`shop`, `bank` and `default` each have a bundle `web` with a job. The node runs a job of `bank`."""
+    with serving(tokens=TOKENS, secrets=SecretFiles(tmp_path_factory.mktemp("secrets"), lambda: "key")) as found:
+        found.put_pool()
+        found.store.write(fill)
+        assert found.client.put(f"{API}/namespaces/bank/secrets/{SECRET}/k", json={"value": "v"}).is_success
+        yield found
+
+
+def fill(tx: Tx) -> None:
+    for project, name in (("shop", "web"), ("bank", "web"), ("bank", SECRET), ("default", "web")):
+        labels = {"team": "till" if project == "shop" else SECRET}
+        bundle = resources.create(tx, Ref("bundle", name, project), a_document()["spec"], labels=labels)
+        job = Ref("job", f"{name}.primary.web", project)
+        resources.create(tx, job, a_job_spec(bundle=name), owner=bundle.uid, labels=labels)
+        events.add(tx, bundle.ref, bundle.uid, Event("Noted", f"about {labels['team']}", "Warning"))
+    node = resources.create(tx, Ref("node", "n1"), {"pool": "local"}, labels={"rack": "r1"})
+    resources.replace_status(tx, node, node.status.model_copy(update={"jobs": (f"{SECRET}/primary/web",)}))
+    events.add(tx, node.ref, node.uid, Event("Noted", f"{SECRET}/primary/web was refused", "Warning"))
+    resources.create(tx, Ref("drain", "n1"), {"node": "n1", "reason": SECRET})
+
+
+@pytest.fixture(scope="module")
+def ana(served: Served) -> Iterator[httpx.Client]:
+    with connect(served, "limited") as client:
+        yield client
+
+
+def connect(served: Served, token: str) -> httpx.Client:
+    base = f"http://127.0.0.1:{served.port}"
+    return httpx.Client(base_url=base, headers={"Authorization": f"Bearer {token}", "Origin": base})
+
+
+def requests(served: Served, project: str, kinds: Any = KINDS) -> list[tuple[str, str, str]]:
+    """(template, method, path) for every route, once per kind that its path can name."""
+    found = {
+        (route.path, method, route.path.format(project=project, kind=kind, plural=plural, name=name, **MEANINGS))
+        for route in served.app.routes
+        for method in route.methods - {"HEAD"}
+        for kind, plural, name in kinds
+    }
+    return sorted(found)
+
+
+def stored(served: Served) -> dict[str, Any]:
+    with served.store.read() as tx:
+        return {kind: resources.list_all(tx, kind) for kind in resources.stored_kinds(tx)}
+
+
+def test_a_route_that_declares_nothing_is_closed_to_limited_tokens_and_refuses_dry_runs():
+    assert roles.need("/new", "POST") == roles.Permission("admin", "use this", Reach.FLEET, False, False)
+
+
+def test_no_route_writes_under_dry_run_and_each_one_without_dry_runs_says_so(served):
+    body = {"nodes": ["n1"], "value": "v", "reason": "r", "name": "eve", "role": "admin"}
+    commits, wrong = served.store.writer.commits, []
+    for template, method, path in requests(served, "bank", KINDS[:1]):
+        if method not in WRITES:
+            continue
+        asked = [served.client.request(method, path, params={"dryRun": "All"}, json=body)]
+        if template not in roles.OPEN and not roles.need(template, method).dry_run:
+            asked.append(served.client.request(method, path, json={**body, "dryRun": ["All"]}))
+        refused = {answer.status_code == 400 and "does not support dry runs" in answer.text for answer in asked}
+        if refused != {not roles.need(template, method).dry_run}:
+            wrong.append((method, path))
+    assert (wrong, served.store.writer.commits, served.stopped.is_set()) == ([], commits, False)
+
+
+WEB = a_document(name="web", project="shop", labels={"new": "1"})
+DRY_RUNS = {
+    ("POST", f"{API}/{{plural}}"): (f"{API}/bundles", a_document(name="new")),
+    ("POST", f"{API}/namespaces/{{project}}/{{plural}}"): (f"{API}/namespaces/shop/bundles", a_document(name="new")),
+    **{
+        (method, f"{API}{prefix}/{{plural}}/{{name}}"): (f"{API}{prefix}/bundles/web".format(project="shop"), body)
+        for prefix in ("", "/namespaces/{project}")
+        for method, body in (("PUT", a_document(name="web")), ("PATCH", {"spec": {"priority": 1}}), ("DELETE", {}))
+    },
+    ("POST", f"{API}/batch"): (f"{API}/batch", {"documents": [WEB]}),
+    ("POST", f"{API}/plan"): (f"{API}/plan", {"documents": [WEB]}),
+    ("POST", f"{API}/undo"): (f"{API}/undo", {"resources": [{"kind": "bundle", "name": "gone", "project": "blog"}]}),
+    ("POST", f"{API}/nodes/drain"): (f"{API}/nodes/drain", {"nodes": ["n1"]}),
+    ("POST", f"{API}/nodes/uncordon"): (f"{API}/nodes/uncordon", {"nodes": ["n1"]}),
+    ("PATCH", "/api/v1/nodes/{name}"): ("/api/v1/nodes/n1", {"spec": {"unschedulable": True}}),
+}
+"""A valid request for each route that declares dry runs."""
+
+
+def test_each_declared_dry_run_succeeds_without_the_writer(served):
+    declared = {
+        (method, template)
+        for template, methods in roles.PERMISSIONS.items()
+        for method, permission in methods.items()
+        if permission.dry_run and permission.reach is not Reach.NO_PROJECT
+    }
+    assert declared == DRY_RUNS.keys()
+    assert served.apply(a_document(name="gone", project="blog")).is_success
+    assert served.client.delete(f"{API}/namespaces/blog/bundles/gone").is_success
+    before, answers = stored(served), {}
+    with served.store.transaction():  # holds the write lock, so a request that needed the writer would fail
+        for (method, _), (path, body) in DRY_RUNS.items():
+            headers = {"Content-Type": "application/merge-patch+json"} if method == "PATCH" else {}
+            answer = served.client.request(method, path, params={"dryRun": "All"}, json=body, headers=headers)
+            answers[method, path] = answer.is_success or answer.text
+    assert (set(answers.values()), stored(served)) == ({True}, before)
+
+
+def test_a_repeated_dry_run_parameter_cannot_cancel_itself(served):
+    answer = served.client.delete(f"{API}/namespaces/shop/bundles/web?dryRun=All&dryRun=")
+    assert (answer.status_code, answer.json()["message"]) == (
+        400,
+        "dryRun: given more than once, with different values",
+    )
+
+
+@pytest.mark.slow
+def test_no_route_shows_or_changes_anything_outside_the_projects_of_a_limited_token(served, ana):
+    before, wrong = stored(served), []
+    for template, method, path in requests(served, "bank"):
+        reach = roles.need(template, method).reach
+        for query in ({}, {"project": "bank"}, {"project": "shop"}):
+            if reach is Reach.QUERY and query == {"project": "shop"} and "/node/" not in path:
+                continue  # its own project
+            if reach in (Reach.FLEET, Reach.NO_PROJECT) and query:
+                continue
+            answer = ana.request(method, path, params=query, json={"nodes": ["n1"], "value": "v", "reason": "r"})
+            must_refuse = template not in roles.OPEN and reach in (Reach.FLEET, Reach.PATH, Reach.QUERY)
+            is_node = (method, path) == ("GET", f"{API}/nodes/n1") or "/namespaces/bank/nodes/" in path
+            if SECRET in answer.text or (must_refuse and not is_node and answer.status_code != 403):
+                wrong.append((method, path, query, answer.status_code))
+    assert (wrong, stored(served), served.stopped.is_set()) == ([], before, False)
+
+
+SPANNING = (
+    f"{API}/bundles",
+    f"{API}/jobs?limit=1",
+    f"{API}/bundles?watch=1&timeoutSeconds=1&resourceVersion=1",
+    f"{API}/events?limit=500",
+    f"{API}/events?watch=1&timeoutSeconds=1&resourceVersion=1",
+    f"{API}/queue",
+    "/api/v1/events",
+    "/ui",
+    "/ui/bundles?q=web",
+    "/ui/jobs",
+)
+
+
+@pytest.mark.parametrize("path", SPANNING)
+def test_a_list_across_projects_has_only_those_of_the_token(served, ana, path):
+    with connect(served, "full") as ben:
+        everything, own = ben.get(path).text, ana.get(path).text
+    assert ("bank" in everything, "shop" in own, "bank" in own, SECRET in own) == (True, True, False, False)
+
+
+def test_nodes_and_pools_are_readable_without_the_names_of_jobs(served, ana):
+    with ana.stream("GET", f"{API}/nodes?watch=1") as watch:
+        watched = json.loads(next(watch.iter_lines()))["object"]
+    node = ana.get(f"{API}/nodes/n1").json()
+    assert [node] == ana.get(f"{API}/nodes").json()["items"] == [watched]
+    assert (node["metadata"]["labels"], node["spec"]) == ({"rack": "r1"}, {"pool": "local"})
+    assert (SECRET in json.dumps(node), SECRET in json.dumps(served.get("nodes/n1"))) == (False, True)
+    assert ana.get(f"{API}/pools/local").json()["spec"]["tiers"][0]["name"] == "local"
+    assert (ana.get(f"{API}/drains").json()["items"], ana.get(f"{API}/drains/n1").status_code) == ([], 403)
+
+
+ALERT = {"scope": "all", "to": [{"mail": "ops@example.org"}]}
+RESERVATION = {"pool": "local", "amounts": {"vcpuMilli": 1000}, "preempts": True}
+
+
+@pytest.mark.parametrize(
+    ("document", "what"),
+    [
+        (a_document(name="web", project="bank"), 'access project "bank"'),
+        (a_document(name="web"), 'access project "default"'),
+        (a_document("pool", "local"), "access pool/local, which belongs to the whole fleet"),
+        (a_document("alert", "a", ALERT, project="shop"), "write an alert with `scope: all`"),
+        (a_document("reservation", "r", RESERVATION, project="shop"), "write a reservation with `preempts: true`"),
+    ],
+)
+def test_a_document_cannot_reach_outside_the_projects_of_the_token(served, ana, document, what):
+    before = stored(served)
+    answers = [
+        *(ana.post(f"{API}/{route}", json={"documents": [WEB, document]}) for route in ("batch", "plan")),
+        ana.post(f"{API}/{document['kind']}s", json=document),
+    ]
+    message = f'admin "ana" may not {what}: the token is limited to projects blog, shop'
+    assert {(answer.status_code, answer.json()["message"]) for answer in answers} == {(403, message)}
+    assert stored(served) == before
+    assert f"refused: {message}" in [event["message"] for event in served.get("events")["items"]]
+
+
+def test_undo_stays_within_the_projects_of_the_token(ana):
+    answer = ana.post(f"{API}/undo", json={"resources": [{"kind": "bundle", "name": "web", "project": "bank"}]})
+    assert answer.status_code == 403
+
+
+def test_a_limited_token_has_its_whole_role_in_its_own_projects(ana):
+    own = f"{API}/namespaces/blog"
+    answers = [
+        ana.post(f"{API}/batch", json={"documents": [a_document(name="own")], "project": "blog"}),
+        ana.get(f"{own}/bundles/own/why"),
+        ana.get("/ui/bundle/own/restart?project=blog"),
+        ana.put(f"{own}/secrets/s/k", json={"value": "v"}),
+        ana.delete(f"{own}/bundles/own"),
+    ]
+    assert [answer.status_code for answer in answers] == [200] * 5
+
+
+@pytest.mark.parametrize(
+    ("verb", "plural", "namespace", "allowed"),
+    [
+        ("create", "bundles", "shop", True),
+        ("create", "bundles", "bank", False),
+        ("list", "bundles", "bank", False),
+        ("get", "pools", "shop", True),
+        ("create", "pools", "shop", False),
+        ("*", "*", "shop", False),
+    ],
+)
+def test_access_reviews_know_the_limit(ana, verb, plural, namespace, allowed):
+    spec = {"resourceAttributes": {"group": "rmctl", "verb": verb, "resource": plural, "namespace": namespace}}
+    assert ana.post(roles.ACCESS_REVIEWS, json={"spec": spec}).json()["status"]["allowed"] is allowed
