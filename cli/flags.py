@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rmctl.cli.command_table import VERBS
 from rmctl.cli.errors import UsageProblem
@@ -26,6 +26,8 @@ class Flags(NamedTuple):
     server: str | None = None
     context: str | None = None
     output: str | None = None
+    earlier_projects: tuple[str, ...] = ()
+    """The values of a repeated -p before the last one. Only commands that take several projects use them."""
 
 
 def split(words: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
@@ -56,7 +58,10 @@ def split(words: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
             if verb == "patch" and word.startswith("-p") and value[:1] in ("{", "["):
                 rest += ["--patch", value]  # as in kubectl: no project has such a name
                 continue
-            flags = flags._replace(**{field: value})
+            if field == "project" and flags.project is not None:
+                flags = flags._replace(earlier_projects=(*flags.earlier_projects, flags.project))
+            given: dict[str, Any] = {field: value}
+            flags = flags._replace(**given)
     return flags, verb, rest
 
 

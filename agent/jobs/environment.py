@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.order import MEMBER, RUN_TIME, JobFile, Order, Probe
-from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, REFERENCE
+from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, substitute
 
 INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
 INHERITED_PREFIX = "LC_"
@@ -60,14 +60,12 @@ def url_host(address: str) -> str:
 def fill(text: str, values: Mapping[str, str], where: str) -> str:
     """`${NAME}` becomes its value, `$${` a literal `${`; inserted values are not searched for references."""
 
-    def value(match: re.Match[str]) -> str:
-        if match[1] is None:
-            return "${"
-        if match[1] not in values:
-            raise InvalidSpec(f"{where}: unknown reference ${{{match[1]}}}")
-        return values[match[1]]
+    def value(name: str) -> str:
+        if name not in values:
+            raise InvalidSpec(f"{where}: unknown reference ${{{name}}}")
+        return values[name]
 
-    return REFERENCE.sub(value, text)
+    return substitute(text, value, escape="${")
 
 
 def build(

@@ -293,7 +293,8 @@ class Server:
             explain=lambda tx, job: explain(
                 tx, job, self._manager.fleet, self._store.heard_since(self._manager.started_at)
             ),
-            scratch=lambda tx, bundles: fleet_after(tx, bundles, self._manager.fleet),
+            copy_fleet=self._manager.fleet.scratch,
+            scratch=lambda tx, bundles, view: fleet_after(tx, bundles, self._manager.fleet, view),
             plan=lambda tx, bundle, traced, planned: preview(tx, bundle, self._manager.fleet, planned, traced=traced),
             plan_service=lambda tx, service, planned: preview_service(tx, service, self._manager.fleet, planned),
             criteria=self._manager.fleet.scheduling.criteria,
