@@ -1,4 +1,4 @@
-"""What a caller that is limited to projects may see and change. See docs/security.md#projects."""
+"""What a caller that is limited to projects may see and change."""
 
 from __future__ import annotations
 

@@ -242,7 +242,9 @@ def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_n
     """
     view = planned.view
     is_anonymous = is_new and not policy.plugins and not view.held_for(request.holders)
-    question = (replace(request, owner="", job="", holders=frozenset()), policy) if is_anonymous else None
+    members, peers = request.members | {request.owner}, request.peers | {request.owner}
+    nameless = replace(request, owner="", job="", holders=frozenset(), members=members, peers=peers)
+    question = (nameless, policy) if is_anonymous else None
     if question is not None and planned.advice is not None and planned.advice[:2] == (view.revision, question):
         return planned.advice[2]
     help_ = tuple(map(_suggested, would_fit(request, view, policy)))

@@ -1,4 +1,4 @@
-"""Limits on the work that one request can cause. They count jobs after expansion, and are checked before validation."""
+"""Limits on the work of one request, which count jobs after expansion and are checked before validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parsers of user input take linear time. At these sizes, a quadratic one would run into the test timeout."""
+"""Parsers of user input take linear time: at these sizes, a quadratic one would run into the test timeout."""
 
 from __future__ import annotations
 

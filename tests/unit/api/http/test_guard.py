@@ -13,8 +13,10 @@ from rmctl.api.http import roles
 from rmctl.api.http.roles import Reach
 from rmctl.api.http.services import Caller
 from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
-from rmctl.store import events, resources
+from rmctl.resources.records.workflow_run import RunRequest
+from rmctl.store import effects, events, resources, workflow_runs
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_job_spec
@@ -45,6 +47,8 @@ def fill(tx: Tx) -> None:
         job = Ref("job", f"{name}.primary.web", project)
         resources.create(tx, job, a_job_spec(bundle=name), owner=bundle.uid, labels=labels)
         events.add(tx, bundle.ref, bundle.uid, Event("Noted", f"about {labels['team']}", "Warning"))
+        workflow_runs.ensure(tx, bundle, RunRequest("first", labels["team"], {}))
+        effects.record(tx, bundle, Effect(key="first", kind="Call", provider="test", target=labels["team"], request={}))
     node = resources.create(tx, Ref("node", "n1"), {"pool": "local"}, labels={"rack": "r1"})
     resources.replace_status(tx, node, node.status.model_copy(update={"jobs": (f"{SECRET}/primary/web",)}))
     events.add(tx, node.ref, node.uid, Event("Noted", f"{SECRET}/primary/web was refused", "Warning"))
@@ -168,6 +172,9 @@ SPANNING = (
     f"{API}/events?limit=500",
     f"{API}/events?watch=1&timeoutSeconds=1&resourceVersion=1",
     f"{API}/queue",
+    f"{API}/effects",
+    f"{API}/runs",
+    "/ui/runs",
     "/api/v1/events",
     "/ui",
     "/ui/bundles?q=web",
@@ -179,7 +186,21 @@ SPANNING = (
 def test_a_list_across_projects_has_only_those_of_the_token(served, ana, path):
     with connect(served, "full") as ben:
         everything, own = ben.get(path).text, ana.get(path).text
-    assert ("bank" in everything, "shop" in own, "bank" in own, SECRET in own) == (True, True, False, False)
+    assert (
+        "bank" in everything or SECRET in everything,
+        "shop" in own or "till" in own,
+        "bank" in own,
+        SECRET in own,
+    ) == (True, True, False, False)
+
+
+def test_the_uid_or_run_id_of_another_project_finds_nothing(served, ana):
+    run = served.get("runs", project="bank")["items"][0]
+    control = ana.post(f"{API}/runs/control", json={"run": run["id"], "do": "cancel", "reason": "r"})
+    pages = [ana.get(f"/ui/runs/{run['id']}{action}") for action in ("", "/cancel")]
+    assert [answer.status_code for answer in (control, *pages)] == [404] * 3
+    lists = [ana.get(f"{API}/{path}", params={"uid": run["uid"]}) for path in ("runs", "effects", "events")]
+    assert [answer.json()["items"] for answer in lists] == [[]] * 3
 
 
 def test_nodes_and_pools_are_readable_without_the_names_of_jobs(served, ana):
