@@ -57,7 +57,9 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
     if permission.reach is Reach.FLEET:
         raise projects.refusal(caller, permission.action(plural))
     if permission.reach is Reach.FILTERED:
-        named = path.get("project") or query.get("project")
+        # The route filters in any case. This only turns a confusingly empty list into an error.
+        subject = kind_named(query.get("for", "").partition("/")[0])
+        named = path.get("project") or (query.get("project") if subject is None or subject.namespaced else None)
         if named:
             projects.check_project(caller, named)
         return

@@ -211,6 +211,7 @@ def test_nodes_and_pools_are_readable_without_the_names_of_jobs(served, ana):
     assert (node["metadata"]["labels"], node["spec"]) == ({"rack": "r1"}, {"pool": "local"})
     assert (SECRET in json.dumps(node), SECRET in json.dumps(served.get("nodes/n1"))) == (False, True)
     assert ana.get(f"{API}/pools/local").json()["spec"]["tiers"][0]["name"] == "local"
+    assert ana.get(f"{API}/events?for=node/n1&project=default").json()["items"] == [], "as `rmctl describe` asks"
     assert (ana.get(f"{API}/drains").json()["items"], ana.get(f"{API}/drains/n1").status_code) == ([], 403)
 
 
