@@ -88,6 +88,14 @@ class Denied(Problem):
         super().__init__(403, "Forbidden", message, hint=hint)
 
 
+class TimedOut(Problem):
+    """The request as a whole ran past its deadline."""
+
+    def __init__(self, seconds: float) -> None:
+        message = f"the request could not be evaluated within {seconds:g} s; nothing was changed"
+        super().__init__(504, "Timeout", message, hint="split the documents over several requests, or retry later")
+
+
 def display_name(ref: Ref) -> str:
     """`bundle "ch-1"`; a job has the name that people use for it."""
     key = job_key(ref.name) if ref.kind == "job" else None
@@ -182,8 +190,5 @@ def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
         own = [replace(cause, document=index) for cause in problem.causes]
         causes += own or [Cause(problem.message, "", problem.reason, problem.hint, index)]
     first = problems[0][1]
-    denied = next((problem for _, problem in problems if isinstance(problem, Denied)), None)
-    if denied is not None:
-        return denied
     more = f" (and errors in {len(problems) - 1} more documents)" if len(problems) > 1 else ""
     return Problem(first.code, first.reason, first.message + more, ref=first.ref, causes=causes, hint=first.hint)

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
-from rmctl.api.http.problems import Problem
+from rmctl.api.http.problems import Problem, TimedOut
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.transaction import Tx
@@ -50,8 +50,7 @@ class _Pacer:
         if self._is_closed():
             raise Stopped
         if now > self._deadline:
-            message = f"the request could not be evaluated within {DRAFT_SECONDS:g} s; nothing was changed"
-            raise Problem(504, "Timeout", message, hint="split the documents over several requests, or retry later")
+            raise TimedOut(DRAFT_SECONDS)
         # Each statement of the writer releases the GIL, and would have to win it back from this CPU-bound thread.
         if self._slice_ends and self._store.publishing.acquire(timeout=YIELD_SECONDS):
             self._store.publishing.release()

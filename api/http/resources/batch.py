@@ -14,7 +14,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, messages, projects, queries
 from rmctl.api.http.envelope import Submission
-from rmctl.api.http.problems import Cause, Problem, bad_request, combine, translate
+from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import limits, writes
 from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
@@ -183,6 +183,8 @@ def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
             written.append(write())
         except Unresolved as error:
             unresolved.append(error)
+        except (Denied, TimedOut):  # these end the whole request
+            raise
         except (Problem, Invalid, Undefined, StoreError) as error:
             problem = translate(error, ref)
             if problem is None:
