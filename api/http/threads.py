@@ -8,7 +8,6 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import TypeVar
 
 from rmctl.api.http.problems import Problem, TimedOut
@@ -29,7 +28,7 @@ WRITERS = 32
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_SECONDS = 50.0
-"""Includes the wait for a thread. Clients give up after 60 seconds."""
+"""The limit on a draft's wait for a thread, and on its CPU time. A busy machine does not make a running draft fail."""
 SLICE_SECONDS = 0.02
 YIELD_SECONDS = 0.25
 
@@ -40,19 +39,26 @@ class _Pacer:
     def __init__(self, store: Store, is_closed: Callable[[], bool]) -> None:
         self._store = store
         self._is_closed = is_closed
-        self._deadline = time.monotonic() + DRAFT_SECONDS
+        self._queued_at = time.monotonic()
+        self._cpu_deadline = 0.0
         self._slice_ends = 0.0
 
+    def start(self) -> None:
+        """Call it in the thread of the draft."""
+        if time.monotonic() - self._queued_at > DRAFT_SECONDS:
+            raise TimedOut(DRAFT_SECONDS)
+        self._cpu_deadline = time.thread_time() + DRAFT_SECONDS
+        self._slice_ends = time.monotonic() + SLICE_SECONDS
+
     def __call__(self) -> None:
-        now = time.monotonic()
-        if now < self._slice_ends:
+        if time.monotonic() < self._slice_ends:
             return
         if self._is_closed():
             raise Stopped
-        if now > self._deadline:
+        if time.thread_time() > self._cpu_deadline:
             raise TimedOut(DRAFT_SECONDS)
         # Each statement of the writer releases the GIL, and would have to win it back from this CPU-bound thread.
-        if self._slice_ends and self._store.publishing.acquire(timeout=YIELD_SECONDS):
+        if self._store.publishing.acquire(timeout=YIELD_SECONDS):
             self._store.publishing.release()
         self._slice_ends = time.monotonic() + SLICE_SECONDS
 
@@ -67,17 +73,21 @@ class _DraftPool:
         self._closed = False
 
     async def run(self, fn: Callable[[Tx], T]) -> T:
-        draft = partial(self._draft, _Pacer(self._store, lambda: self._closed))
+        pacer = _Pacer(self._store, lambda: self._closed)
         self.pending += 1
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._threads, _write_resolved, draft, fn)
+            return await asyncio.get_running_loop().run_in_executor(self._threads, self._run, pacer, fn)
         finally:
             self.pending -= 1
 
-    def _draft(self, pacer: _Pacer, fn: Callable[[Tx], T]) -> T:
-        pacer()
-        with self._store.read() as snapshot:
-            return fn(Draft(snapshot, lambda: str(uuid.uuid4()), pacer))
+    def _run(self, pacer: _Pacer, fn: Callable[[Tx], T]) -> T:
+        pacer.start()
+
+        def on_draft(attempt: Callable[[Tx], T]) -> T:
+            with self._store.read() as snapshot:
+                return attempt(Draft(snapshot, lambda: str(uuid.uuid4()), pacer))
+
+        return _write_resolved(on_draft, fn)
 
     def close(self) -> None:
         self._closed = True

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import hmac
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import parse_qsl
 
@@ -75,10 +76,11 @@ class Forms:
         return hmac.compare_digest(digest.encode(), (await self._sign(*parts)).encode())
 
     async def _sign(self, *parts: str) -> str:
-        if not self._key:
-            candidate = self._new_secret()
-            stored = await self._threads.read(page_forms.find_key)
-            self._key = stored or await self._threads.write(lambda tx: page_forms.ensure_key(tx, candidate))
+        key = self._key or await self._threads.read(page_forms.find_key)
+        if key is None:
+            ensure = partial(page_forms.ensure_key, candidate=self._new_secret())
+            key = str(await self._threads.write(ensure))
+        self._key = key
         return hmac.new(self._key.encode(), "\0".join(parts).encode(), hashlib.sha256).hexdigest()
 
 

@@ -182,7 +182,9 @@ SPANNING = (
 )
 
 
-@pytest.mark.parametrize("path", SPANNING)
+@pytest.mark.parametrize(
+    "path", [pytest.param(path, marks=[pytest.mark.slow] * ("watch" in path)) for path in SPANNING]
+)
 def test_a_list_across_projects_has_only_those_of_the_token(served, ana, path):
     with connect(served, "full") as ben:
         everything, own = ben.get(path).text, ana.get(path).text
