@@ -75,12 +75,15 @@ class Forms:
     async def _verify(self, digest: str, *parts: str) -> bool:
         return hmac.compare_digest(digest.encode(), (await self._sign(*parts)).encode())
 
+    async def _load_key(self) -> str:
+        stored: str | None = await self._threads.read(page_forms.find_key)
+        if stored is not None:
+            return stored
+        return await self._threads.write(partial(page_forms.ensure_key, candidate=self._new_secret()))
+
     async def _sign(self, *parts: str) -> str:
-        key = self._key or await self._threads.read(page_forms.find_key)
-        if key is None:
-            ensure = partial(page_forms.ensure_key, candidate=self._new_secret())
-            key = str(await self._threads.write(ensure))
-        self._key = key
+        if not self._key:
+            self._key = await self._load_key()
         return hmac.new(self._key.encode(), "\0".join(parts).encode(), hashlib.sha256).hexdigest()
 
 
