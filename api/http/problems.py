@@ -81,6 +81,21 @@ class Problem(Exception):
         }
 
 
+class Denied(Problem):
+    """The caller's role or projects do not allow the request. The refusal is recorded in the audit log."""
+
+    def __init__(self, message: str, *, hint: str = "") -> None:
+        super().__init__(403, "Forbidden", message, hint=hint)
+
+
+class TimedOut(Problem):
+    """The request as a whole ran past its deadline."""
+
+    def __init__(self, seconds: float) -> None:
+        message = f"the request could not be evaluated within {seconds:g} s; nothing was changed"
+        super().__init__(504, "Timeout", message, hint="split the documents over several requests, or retry later")
+
+
 def display_name(ref: Ref) -> str:
     """`bundle "ch-1"`; a job has the name that people use for it."""
     key = job_key(ref.name) if ref.kind == "job" else None
