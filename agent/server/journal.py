@@ -1,7 +1,8 @@
 """The journal of the agent: commands with their results, and reports that the server has not acknowledged.
 
 Each line is a record, `crc32 json`, synced to disk before the agent acts on it. An incomplete last line is dropped; a
-damaged line before it is skipped and saved elsewhere. All calls block: use a thread.
+damaged line before it is skipped and saved elsewhere. Writes block, so call them in a thread. Lookups are thread-safe
+and never wait for the disk.
 """
 
 from __future__ import annotations
@@ -12,16 +13,22 @@ import threading
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from json import dumps, loads
 from pathlib import Path
 
+import structlog
+
 from rmctl.agent.order import Final, outcome_from_document, to_document
-from rmctl.agent.shim.files import PRIVATE_FILE, sync_folder
+from rmctl.agent.shim.files import PRIVATE_FILE
 from rmctl.agent.shim.files import replace as replace_file
 from rmctl.resources.canonical_json import Document
 
 KEPT_COMMANDS = 4096
+"""A compaction retains this many commands with a result, and as many without one."""
 COMPACT_BYTES = 1024 * 1024
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -37,69 +44,77 @@ class Entry:
 class Journal:
     """The journal file and its content in memory. `last_report` is the number of the newest report, from 1 on."""
 
-    def __init__(self, path: Path, *, kept: int = KEPT_COMMANDS) -> None:
+    def __init__(self, path: Path, *, kept: int = KEPT_COMMANDS, compact_bytes: int = COMPACT_BYTES) -> None:
         self._path = path
         self._kept = kept
-        self._lock = threading.Lock()
+        self._compact_bytes = self._compact_at = compact_bytes
+        self._writing = threading.Lock()
+        """Serializes writers, and is held during disk I/O."""
+        self._memory = threading.Lock()
+        """Held for lookups, and by the one writer while it changes the fields below."""
         self._commands: dict[str, Entry] = {}
+        self._effects: dict[tuple[str, str], str] = {}
+        """The newest effect by kind and instance."""
         self._reports: dict[int, Document] = {}
         self.last_report = 0
         self.damaged: list[bytes] = []
         self._load()
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, PRIVATE_FILE)
-        self._compact_at = COMPACT_BYTES
         self._compact()
 
     def find(self, effect: str) -> Entry | None:
-        return self._commands.get(effect)
+        with self._memory:
+            return self._commands.get(effect)
 
     def was_stopped(self, instance: str) -> bool:
         """Whether a stop of this instance is recorded, so that a later start must be refused."""
-        return any(entry.kind == "stop" and entry.instance == instance for entry in list(self._commands.values()))
+        with self._memory:
+            return ("stop", instance) in self._effects
 
     def start_of(self, instance: str) -> str:
-        """The effect that started this instance, or an empty text."""
-        entries = list(self._commands.items())
-        return next((effect for effect, entry in entries if entry.kind == "start" and entry.instance == instance), "")
+        """The effect that started this instance, or an empty string."""
+        with self._memory:
+            return self._effects.get(("start", instance), "")
+
+    def reports_after(self, seq: int) -> list[tuple[int, Document]]:
+        """The reports with numbers above `seq`, in order."""
+        with self._memory:
+            return list(takewhile(lambda report: report[0] > seq, reversed(self._reports.items())))[::-1]
 
     def record_command(self, effect: str, kind: str, fingerprint: str, instance: str) -> None:
         """Record a command before it is executed. Raises OSError if the disk is full."""
         record = {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}
-        with self._lock:
-            self._append(record)
-            self._commands[effect] = Entry(kind, fingerprint, instance)
+        with self._writing:
+            self._commit(record)
 
     def record_result(self, effect: str, result: Final) -> None:
-        with self._lock:
-            self._append({"t": "result", "effect": effect, "result": to_document(result)})
-            self._commands[effect] = replace(self._commands[effect], result=result)
+        with self._writing:
+            self._commit({"t": "result", "effect": effect, "result": to_document(result)})
 
     def add_report(self, body: Document) -> int:
-        """Number and store a report. Raises OSError if the disk is full; the number counts nevertheless."""
-        with self._lock:
-            self.last_report += 1
-            seq = self.last_report
-            self._reports[seq] = body
-            self._append({"t": "report", "seq": seq, "body": body})
-            return seq
+        """Number and store a report. Raises OSError if the disk is full; the report is then held in memory only."""
+        with self._writing:
+            record = {"t": "report", "seq": self.last_report + 1, "body": body}
+            try:
+                self._commit(record)
+            except OSError:
+                self._apply(record)
+                raise
+            return self.last_report
 
     def acknowledge(self, seq: int) -> list[Document]:
         """Drop the reports up to `seq`, which the server has stored, and return them."""
-        with self._lock:
-            done = [number for number in self._reports if number <= seq]
+        with self._writing:
+            done = dict(takewhile(lambda report: report[0] <= seq, self._reports.items()))
             if done:
-                self._append({"t": "acknowledged", "seq": max(done)})
-            return [self._reports.pop(number) for number in done]
-
-    def reports_after(self, seq: int) -> list[tuple[int, Document]]:
-        """The reports with numbers above `seq`, in order."""
-        with self._lock:
-            return [(number, body) for number, body in self._reports.items() if number > seq]
+                self._commit({"t": "acknowledged", "seq": max(done)})
+            return list(done.values())
 
     def close(self) -> None:
         os.close(self._file)
 
-    def _append(self, record: Document) -> None:
+    def _commit(self, record: Document) -> None:
+        """Sync a record to disk, then apply it. Compaction comes last, since it writes a snapshot of the memory."""
         line = _line(record)
         size = os.fstat(self._file).st_size
         try:
@@ -108,8 +123,13 @@ class Journal:
         except OSError:
             os.ftruncate(self._file, size)
             raise
+        self._apply(record)
         if size + len(line) > self._compact_at:
-            self._compact()
+            try:
+                self._compact()
+            except OSError as error:
+                log.warning("cannot compact the journal; retrying later", error=str(error))
+                self._compact_at = size + self._compact_bytes
 
     def _load(self) -> None:
         if self._path.exists():
@@ -117,7 +137,7 @@ class Journal:
             for line in data.split(b"\n"):
                 record = _record(line)
                 if record is not None:
-                    self._replay(record)
+                    self._apply(record)
                 elif line:
                     self.damaged.append(line)
             if self.damaged and data.endswith(self.damaged[-1]):
@@ -125,31 +145,40 @@ class Journal:
         if self.damaged:
             replace_file(self._path.with_name("journal.damaged"), b"\n".join(self.damaged) + b"\n")
 
-    def _replay(self, record: Document) -> None:
-        match record:
-            case {"t": "journal", "last": int(last)}:
-                self.last_report = max(last, self.last_report)
-            case {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}:
-                self._commands[effect] = Entry(kind, fingerprint, instance)
-            case {"t": "result", "effect": effect, "result": result} if effect in self._commands:
-                self._commands[effect] = replace(self._commands[effect], result=outcome_from_document(result))
-            case {"t": "report", "seq": int(seq), "body": body}:
-                self._reports[seq] = body
-                self.last_report = max(self.last_report, seq)
-            case {"t": "acknowledged", "seq": int(seq)}:
-                self._reports = {number: body for number, body in self._reports.items() if number > seq}
+    def _apply(self, record: Document) -> None:
+        """Apply a new or replayed record to the memory."""
+        with self._memory:
+            match record:
+                case {"t": "journal", "last": int(last)}:
+                    self.last_report = max(last, self.last_report)
+                case {"t": "command", "effect": effect, "kind": kind, "fingerprint": fingerprint, "instance": instance}:
+                    self._commands[effect] = Entry(kind, fingerprint, instance)
+                    self._effects[kind, instance] = effect
+                case {"t": "result", "effect": effect, "result": result} if effect in self._commands:
+                    self._commands[effect] = replace(self._commands[effect], result=outcome_from_document(result))
+                case {"t": "report", "seq": int(seq), "body": body}:
+                    self._reports[seq] = body
+                    self.last_report = max(self.last_report, seq)
+                case {"t": "acknowledged", "seq": int(seq)}:
+                    for number in list(takewhile(lambda number: number <= seq, self._reports)):
+                        del self._reports[number]
 
     def _compact(self) -> None:
-        """Rewrite the file with open commands, the newest finished ones, and reports that are not acknowledged."""
+        """Rewrite the file with the newest commands and the unacknowledged reports."""
         settled = [effect for effect, entry in self._commands.items() if entry.result is not None]
-        for effect in settled[: max(0, len(settled) - self._kept)]:
-            del self._commands[effect]
+        unsettled = [effect for effect, entry in self._commands.items() if entry.result is None]
+        expired = {*settled[: -self._kept], *unsettled[: -self._kept]}
+        commands = {effect: entry for effect, entry in self._commands.items() if effect not in expired}
+        effects = {(entry.kind, entry.instance): effect for effect, entry in commands.items()}
+        with self._memory:
+            self._commands, self._effects = commands, effects
         data = b"".join(_line(record) for record in self._records())
-        replace_file(self._path, data)
-        os.close(self._file)
-        self._file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-        sync_folder(self._path.parent)
-        self._compact_at = max(COMPACT_BYTES, 2 * len(data))
+        try:
+            replace_file(self._path, data)
+        finally:  # a failure may come after the rename
+            replaced, self._file = self._file, os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+            os.close(replaced)
+        self._compact_at = max(self._compact_bytes, 2 * len(data))
 
     def _records(self) -> Iterator[Document]:
         yield {"t": "journal", "last": self.last_report}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -110,3 +111,51 @@ def test_a_full_disk_leaves_no_half_line(tmp_path: Path, room: int):
     journal.close()
     again = Journal(path)
     assert (again.find("e1"), again.find("e2"), again.damaged) == (None, Entry("start", "f2", "i2"), [])
+
+
+@pytest.mark.parametrize("padding", range(0, 200, 25))
+def test_the_record_that_triggers_a_compaction_survives_it(tmp_path: Path, padding: int):
+    """The padding shifts the compaction from one kind of record to the next."""
+    path = tmp_path / "journal"
+    journal = Journal(path, compact_bytes=1)
+    journal.add_report({"n": "x" * padding})
+    steps = (
+        lambda: journal.record_command("e", "stop", "f" * padding, "i"),
+        lambda: journal.record_result("e", Applied(1, "x" * 4 * padding)),
+        lambda: journal.acknowledge(1),
+    )
+    for step in steps:
+        step()
+        copy = Journal(Path(shutil.copy(path, tmp_path / "copy")))
+        copy.close()
+        assert (copy.find("e"), copy.reports_after(0)) == (journal.find("e"), journal.reports_after(0))
+    journal.close()
+
+
+def test_the_journal_does_not_grow_with_commands_that_never_get_a_result(tmp_path: Path):
+    path = tmp_path / "journal"
+    journal = Journal(path, kept=4, compact_bytes=1000)
+    for number in range(100):
+        journal.record_command(f"start{number}", "start", "f", f"i{number}")
+        journal.record_command(f"stop{number}", "stop", "f", f"i{number}")
+    assert path.stat().st_size <= 1000
+    assert (journal.start_of("i0"), journal.was_stopped("i0")) == ("", False)
+    assert (journal.start_of("i99"), journal.was_stopped("i99")) == ("start99", True)
+
+
+def test_a_failed_compaction_does_not_fail_the_record_that_triggered_it(tmp_path: Path):
+    path = tmp_path / "journal"
+    journal = Journal(path, compact_bytes=1)
+    (tmp_path / "journal.new").mkdir()
+    journal.record_command("e", "stop", "f", "i")
+    journal.close()
+    (tmp_path / "journal.new").rmdir()
+    assert Journal(path).was_stopped("i")
+
+
+def test_lookups_do_not_wait_for_the_disk(tmp_path: Path):
+    """The event loop looks entries up while worker threads write."""
+    journal = Journal(tmp_path / "journal")
+    journal.record_command("e", "start", "f", "i")
+    with journal._writing:
+        assert (journal.start_of("i"), journal.was_stopped("i"), journal.reports_after(0)) == ("e", False, [])
