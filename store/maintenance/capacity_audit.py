@@ -32,6 +32,7 @@ class Finding:
     - unclaimed: a job runs without an allocation
     - idle: there is an allocation for a job that does not run
     - unheard: the agent is not connected, so that nothing is known of the jobs on its node
+    - start: after a restore, a job will be started that may have run since the backup
     """
 
     kind: str

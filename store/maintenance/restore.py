@@ -17,7 +17,7 @@ from rmctl.store import pauses
 from rmctl.store.db.engine import DATABASE, refuse_network_file_system
 from rmctl.store.db.lock import lock_folder
 from rmctl.store.errors import Refused
-from rmctl.store.maintenance import backups
+from rmctl.store.maintenance import backups, epochs, restart_audit
 from rmctl.store.maintenance.backups import Verified
 from rmctl.store.resource_rows import checksum
 
@@ -72,13 +72,15 @@ def _copy(file: Path, made: Path) -> None:
 
 
 def _prepare(made: Path, file: Path, *, by: str, now: float) -> None:
-    """Hold all effects, and restart the log of changes at a much higher revision."""
+    """Hold all effects, raise the epoch, and restart the log of changes at a much higher revision."""
     reason = f"restored from {file.name}"
     hold = canonical({"reason": reason, "by": by, "since": now})
     restored = canonical({"at": now, "file": str(file), "by": by, "when": rfc3339(now)})
     with closing(sqlite3.connect(made)) as connection, connection:
         connection.execute("PRAGMA journal_mode=DELETE")
-        for name, value in ((pauses.HOLD, hold), ("restored", restored)):
+        found = connection.execute("SELECT value FROM meta WHERE name = ?", (epochs.NAME,)).fetchone()
+        epoch = str(epochs.after_restore(0 if found is None else int(found[0]), now))
+        for name, value in ((pauses.HOLD, hold), (restart_audit.RESTORED, restored), (epochs.NAME, epoch)):
             connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (name, value))
         head = connection.execute("SELECT coalesce(max(revision), 0) FROM changes").fetchone()[0]
         revision = max(head + REVISION_GAP, int(now * 1000))

@@ -16,6 +16,7 @@ from rmctl.cli.client.address import parse_address
 from rmctl.cli.client.http import Client
 from rmctl.cli.errors import ServerRefused
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
+from tests.support.waiting import until
 
 
 class Site:
@@ -213,3 +214,31 @@ def test_what_a_killed_server_left_of_a_copy_goes_with_the_next_one(site: Site, 
         (beside / name).touch()
     assert site.rmctl("backup", str(tmp_path / "backup.db")).code == 0
     assert [path.name for path in beside.iterdir()] == ["schema-0000-1.db"]
+
+
+@pytest.mark.slow
+def test_a_restore_recognizes_completed_jobs_and_lists_those_that_it_would_start_again(
+    site: Site, tmp_path: Path
+) -> None:
+    """The node still has the exit of `done`, but not of `deleted`."""
+    file, runs, go = tmp_path / "backup.db", tmp_path / "runs", tmp_path / "go"
+    command = json.dumps(["sh", "-c", f"echo $RM_JOB >> {runs}; until [ -e {go} ]; do sleep 0.1; done"])
+    bundles = [SLEEPER.replace("NAME", name).replace('[sleep, "1000"]', command) for name in ("done", "deleted")]
+    assert site.rmctl("apply", "-f", "-", "--wait", stdin="---\n".join(bundles)).code == 0
+    assert site.rmctl("backup", str(file)).code == 0
+    go.touch()
+    assert site.rmctl("delete", "bundle/deleted").code == 0
+    agent = site.fleet.folder / "agents" / "mybox"
+    until(lambda: [path.exists() for path in (d / "told" for d in (agent / "instances").iterdir())] == [True])
+    site.stop()
+    assert site.rmctl("restore", str(file), "--replace").code == 0
+    site.start()
+
+    listed = "job/deleted/primary/main starts when the server resumes, and may already have run since the backup"
+    until(lambda: listed in site.rmctl("audit", "capacity").out)
+    resumed = site.rmctl("resume", "server").out
+    assert (listed in resumed, "job/done" in resumed) == (True, False)
+    phases = ("get", "jobs", "-o", "jsonpath={.items[*].status.phase}")
+    until(lambda: site.rmctl(*phases).out.split() == ["completed", "completed"])
+    assert sorted(runs.read_text().split()) == ["deleted/primary/main"] * 2 + ["done/primary/main"]
+    assert json.loads((agent / "epoch").read_text())["number"] > 0

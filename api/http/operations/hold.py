@@ -18,7 +18,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.store import pauses
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import capacity_audit, integrity, memory_audit
+from rmctl.store.maintenance import capacity_audit, integrity, memory_audit, restart_audit
 
 
 class HoldRoutes:
@@ -54,7 +54,7 @@ class HoldRoutes:
     async def resume(self, request: Request) -> Response:
         """Adopt machines, repair the claimed capacity, then start effects again.
 
-        The response lists what could not be repaired.
+        The response lists what could not be repaired, and after a restore the jobs that start now.
         """
         await messages.body(request)
         by = messages.caller(request).name
@@ -62,10 +62,10 @@ class HoldRoutes:
 
         def resume(tx: Tx) -> tuple[bool, Document]:
             repaired = capacity_audit.repair(tx)
+            found = self._capacity_audit(tx, settled)  # first, since some findings exist only during the hold
             resumed = pauses.resume_effects(tx)
             if resumed:
                 audit.record_server_action(tx, "resumed all effects", by=by, repaired=repaired)
-            found = self._capacity_audit(tx, settled)
             return resumed, {**hold_document(None), "lifted": resumed, "repaired": repaired, **found}
 
         resumed, response = await self._threads.write(resume)
@@ -89,7 +89,7 @@ class HoldRoutes:
         return messages.json_response(report)
 
     def _capacity_audit(self, tx: Tx, machines: Sequence[capacity_audit.Finding]) -> Document:
-        found = (*capacity_audit.audit(tx, self._services.strays()), *machines)
+        found = (*capacity_audit.audit(tx, self._services.strays()), *restart_audit.audit(tx), *machines)
         return {
             "kind": "CapacityAudit",
             "apiVersion": "rmctl/v1",

@@ -1,0 +1,35 @@
+"""The epoch of a database, which tells a restored database from the one that it has replaced."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sqlalchemy import select
+
+from rmctl.store.db import meta
+from rmctl.store.db.tables import meta as meta_table
+from rmctl.store.db.transaction import Tx
+
+NAME = "epoch"
+
+
+@dataclass(frozen=True)
+class Epoch:
+    """`number` is 0 until the first restore. Numbers are comparable only within one store id, which restores retain."""
+
+    store_id: str
+    number: int
+
+    def precedes(self, other: Epoch) -> bool:
+        return self.store_id == other.store_id and self.number < other.number
+
+
+def get(tx: Tx) -> Epoch:
+    """It cannot change while a server runs."""
+    store_id = tx.execute(select(meta_table.c.value).where(meta_table.c.name == "store")).scalar_one_or_none()
+    return Epoch(store_id or "", meta.find(tx, NAME) or 0)
+
+
+def after_restore(number: int, now: float) -> int:
+    """At least the Unix time, so that a later restore wins even if its backup is older."""
+    return max(number + 1, int(now))
