@@ -1,10 +1,6 @@
-"""The errors of the agent, and the guard that keeps a fault in one job from the others."""
+"""The errors of the agent, and the codes with which it refuses commands."""
 
 from __future__ import annotations
-
-from collections.abc import Awaitable, Callable
-
-import structlog
 
 INVALID_SPEC = "JOB_REJECTED_INVALID_SPEC"
 NO_CAPACITY = "JOB_REJECTED_NO_CAPACITY"
@@ -16,6 +12,7 @@ NOT_SHARED = "JOB_REJECTED_NOT_SHARED"
 FOLDER_GONE = "JOB_REJECTED_NO_FOLDER"
 NOT_PREPARED = "JOB_REJECTED_NOT_PREPARED"
 CANCELLED = "JOB_REJECTED_CANCELLED"
+AGENT_FAULT = "JOB_REJECTED_AGENT_FAULT"
 OTHER_FINGERPRINT = "EFFECT_FINGERPRINT_DIFFERS"
 UNSUPPORTED = "UNSUPPORTED"
 NOT_RUNNING = "HANDOVER_NOT_RUNNING"
@@ -24,7 +21,6 @@ NOT_CONNECTED = "HANDOVER_NOT_CONNECTED"
 NO_ANSWER = "HANDOVER_NO_ANSWER"
 INVALID_ANSWER = "HANDOVER_INVALID_ANSWER"
 NOT_READY = "HANDOVER_NOT_READY"
-log = structlog.get_logger()
 
 
 class AgentError(Exception):
@@ -67,9 +63,8 @@ class StreamLost(AgentError):
     """The connection ended or timed out. The agent reconnects."""
 
 
-async def log_and_contain(work: Callable[..., Awaitable[None]], *arguments: object) -> None:
-    """Run a task. Log an exception with its traceback instead of raising it."""
-    try:
-        await work(*arguments)
-    except Exception:
-        log.exception("an internal task failed", part=getattr(work, "__qualname__", repr(work)))
+def root_cause(error: BaseException) -> BaseException:
+    """The first error of a group, at any depth."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error

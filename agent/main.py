@@ -17,9 +17,10 @@ from pathlib import Path
 import anyio
 import structlog
 
+from rmctl.agent import signals
 from rmctl.agent.container import run_below_init
 from rmctl.agent.containers.images import Images
-from rmctl.agent.errors import AgentError, JoinRefused, SettingsRefused, log_and_contain
+from rmctl.agent.errors import AgentError, JoinRefused, SettingsRefused, root_cause
 from rmctl.agent.hardware import device_file, inventory
 from rmctl.agent.hardware.gpus import Gpus
 from rmctl.agent.hardware.inventory import DEVICE_LIMITS
@@ -30,14 +31,16 @@ from rmctl.agent.notices import MetadataService, NoticeWatch, parse_address
 from rmctl.agent.server import identity
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.connection import Connection
+from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.identity import Trust
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import Tails
 from rmctl.agent.server.outbox import Outbox
-from rmctl.agent.server.session import Parts
+from rmctl.agent.server.session import Parts, list_job_directories
 from rmctl.agent.settings import AgentSettings
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, replace
 from rmctl.agent.shim.processes import boot_id
+from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_to_wire
 from rmctl.resources.names import label_problem
@@ -52,6 +55,8 @@ FOLDER_SECONDS = 2.0
 """How often the agent checks that its folder is still there."""
 NO_FOLDER = "the folder of its agent, {data}, is gone"
 MAX_ORPHANS = 10_000
+MAX_JOB_DIRECTORIES = 10_000
+"""In a Hello; heartbeats carry the others."""
 NOT_JOINED = "node {node} has not joined yet and there is no join token: set RM_JOIN_TOKEN=$(rmctl node token {node})"
 
 log = structlog.get_logger()
@@ -59,6 +64,7 @@ log = structlog.get_logger()
 
 def main(settings: AgentSettings) -> int:
     """Run until SIGTERM or SIGINT and return the exit code. An error is printed as one line on stderr."""
+    signals.reset_inherited()
     return run_below_init(lambda: _main(settings))
 
 
@@ -67,7 +73,7 @@ def _main(settings: AgentSettings) -> int:
     try:
         anyio.run(functools.partial(run, settings), backend="asyncio")
     except (BaseExceptionGroup, AgentError, OSError) as error:
-        cause = _cause(error)
+        cause = root_cause(error)
         if not isinstance(cause, AgentError | OSError):
             raise
         print(f"rmctl: error: {cause}", file=sys.stderr)
@@ -84,8 +90,8 @@ async def run(settings: AgentSettings) -> None:
 
 
 async def _until_signalled(scope: anyio.CancelScope) -> None:
-    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async for number in signals:
+    with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as received:
+        async for number in received:
             log.info("stopping; jobs keep running", signal=number.name)
             scope.cancel()
             return
@@ -126,7 +132,8 @@ class Agent:
         )
         self._tails = Tails(self._supervisor, self._outbox)
         commands = Commands(self._journal, self._supervisor, self._tails, self._images)
-        parts = Parts(self._journal, self._outbox, self._supervisor, self._tails, commands, self._images)
+        self._epoch = EpochFile(settings.data / "epoch")
+        parts = Parts(self._journal, self._outbox, self._supervisor, self._tails, commands, self._images, self._epoch)
         trust = Trust(settings.data / "ca.pem", self._token.ca_sha256 if self._token is not None else "")
         self._connection = Connection(settings.server, parts, trust, self._hello, self._receive_welcome)
         self._announced = False
@@ -139,16 +146,16 @@ class Agent:
             self._supervisor.open(watching)
             await self._supervisor.adopt()
             if self._settings.devices is not None:
-                watching.start_soon(self._watch_devices, self._settings.devices)
+                watching.start_soon(supervised, self._watch_devices, self._settings.devices)
             elif self._settings.gpus:
                 await watching.start(Gpus(self._update_gpus).watch)
             if self._metadata is not None:
                 watch = NoticeWatch(MetadataService(self._metadata), self._outbox.add_notice)
-                watching.start_soon(log_and_contain, watch.run)
+                watching.start_soon(supervised, watch.run)
             await watching.start(self._images.watch)
-            watching.start_soon(self._watch_folder)
+            watching.start_soon(supervised, self._watch_folder)
             space = self._settings.log_space_mib * 1024 * 1024
-            watching.start_soon(log_and_contain, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
+            watching.start_soon(supervised, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()
 
     async def _watch_folder(self) -> None:
@@ -223,10 +230,8 @@ class Agent:
             inventory=self._inventory,
             instances=[instance_to_wire(facts) for facts in self._supervisor.list_reportable()],
             report_seq=self._journal.last_report,
-            kept=[
-                wire.JobFolder(project=project, job=job, job_uid=uid)
-                for project, job, uid in self._supervisor.list_idle_folders()
-            ],
+            kept=list_job_directories(self._supervisor)[:MAX_JOB_DIRECTORIES],
+            epoch=self._epoch.get(),
             orphans=sorted(self._supervisor.orphans)[:MAX_ORPHANS],
         )
 
@@ -262,13 +267,6 @@ def _lock_folder(data: Path) -> int:
     os.ftruncate(handle, 0)
     os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
     return handle
-
-
-def _cause(error: BaseException) -> BaseException:
-    """The first error of a group, at any depth."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 def _log_to_stderr() -> None:

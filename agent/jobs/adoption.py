@@ -9,7 +9,9 @@ from dataclasses import asdict, dataclass, replace
 import structlog
 
 from rmctl.agent.jobs.folders import ExitFile, Folder, JobFile
+from rmctl.agent.jobs.launch import last_shim_error
 from rmctl.agent.order import Order, from_document
+from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import (
     RESTARTED,
     SHIM_LOST,
@@ -18,6 +20,7 @@ from rmctl.agent.shim.processes import (
     lives,
     marker,
     members,
+    shim_failed,
     signal_each,
     start_time,
 )
@@ -26,6 +29,7 @@ from rmctl.resources.records.agent_report import Instance
 log = structlog.get_logger()
 POLL_SECONDS = 0.01
 SCAN_SECONDS = 0.02
+READINESS_FILE = "readiness.json"
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,9 @@ def read_instance(folder: Folder, node: str) -> Found | None:
     ready_at = folder.ready_at()
     if ready_at is not None:
         facts = replace(facts, state="ready", ready_at=ready_at, at=ready_at)
+    readiness = read_json(folder.path / READINESS_FILE)
+    if readiness is not None:
+        facts = replace(facts, ready=readiness["ready"], not_ready_detail=readiness["detail"])
     progress = folder.handover()
     if progress is not None:
         facts = replace(facts, handover=progress["ready"])
@@ -79,6 +86,14 @@ def read_instance(folder: Folder, node: str) -> Found | None:
     if folder.stop_asked:
         facts = replace(facts, state="stopping", at=time.time())
     return Found(order, facts)
+
+
+def save_readiness(folder: Folder, *, ready: bool, detail: str) -> None:
+    """Record that a ready instance has begun to fail its readiness probe, or has recovered."""
+    try:
+        replace_json(folder.path / READINESS_FILE, {"ready": ready, "detail": detail})
+    except OSError as error:
+        log.warning("cannot write the readiness of an instance", instance=folder.path.name, error=str(error))
 
 
 def needs_clearing(folder: Folder, order: Order) -> bool:
@@ -108,12 +123,21 @@ def determine_exit(folder: Folder) -> ExitFile:
     else:
         _kill_remaining(folder.path.name, job)
         ran = 0.0 if job is None else max(0.0, boottime() - job.started)
-        end = ExitFile(None, int(signal.SIGKILL), time.time(), ran, SHIM_LOST)
+        end = _exit_with_shim(folder, ran)
     try:
         folder.set_exit(end)
     except OSError as error:
         log.warning("cannot write the exit of an instance", instance=folder.path.name, error=str(error))
     return end
+
+
+def _exit_with_shim(folder: Folder, ran_seconds: float) -> ExitFile:
+    """The shim left no exit record. If it crashed, the job's own exit status is unknown."""
+    error = last_shim_error(folder)
+    if not error:
+        return ExitFile(None, int(signal.SIGKILL), time.time(), ran_seconds, SHIM_LOST)
+    log.error("a shim crashed; see shim.err in the instance's directory", path=str(folder.path), error=error)
+    return ExitFile(None, None, time.time(), ran_seconds, shim_failed(error))
 
 
 def _exit_by_reboot(job: JobFile | None) -> ExitFile:

@@ -13,6 +13,7 @@ import anyio
 from anyio import to_thread
 
 from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
 
 OUTPUT_BYTES = 512 * 1024
@@ -59,12 +60,14 @@ async def execute(instance: JobInstance, order: wire.Exec) -> wire.Executed:
     timed_out = False
     try:
         with anyio.move_on_after(seconds) as limit:
-            await to_thread.run_sync(_communicate, process, order.input, sinks, abandon_on_cancel=True)
+            await wait_in_thread(_communicate, process, order.input, sinks)
         timed_out = limit.cancelled_caught
     finally:
         _kill(process)
     code = process.wait()
     output, error_output = (instance.mask.apply(bytes(sink.data)) for sink in sinks)
+    if instance.target.missing:
+        error_output = f"rmctl: warning: {instance.target.missing_note}\n".encode() + error_output
     return wire.Executed(
         code=max(code, 0),
         signal=max(-code, 0),

@@ -15,7 +15,6 @@ import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from pathlib import Path
 
 import anyio
@@ -29,7 +28,6 @@ from rmctl.agent.errors import (
     NOT_CONNECTED,
     NOT_READY,
     NOT_RUNNING,
-    log_and_contain,
 )
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.order import Applied, Deferred, Outcome, Rejected
@@ -218,6 +216,7 @@ class Handover:
         self._fault = ""
         """Why the answer of the job to the present pause is invalid."""
         self._ended = False
+        self._failure: Exception | None = None
         self._turn = anyio.Lock()
         self._changed = anyio.Event()
 
@@ -227,13 +226,20 @@ class Handover:
             try:
                 open_folder(self._folders[-1])
                 self._path.parent.mkdir(exist_ok=True)
-                self._server = await asyncio.start_unix_server(partial(log_and_contain, self._talk), self._path)
+                self._server = await asyncio.start_unix_server(self._talk, self._path)
                 if self._in_container:  # its processes may have another user; others cannot enter the folder above
                     self._path.parent.chmod(0o755)
                     self._path.chmod(0o666)
             except OSError as error:
                 log.warning("cannot open the socket of a job", instance=self._folder.path.name, error=str(error))
         return self._server is not None
+
+    async def watch(self) -> None:
+        """Raise the error of a failed connection handler, which runs outside of every task group."""
+        while self._failure is None:
+            await self._changed.wait()
+        failure, self._failure = self._failure, None
+        raise failure
 
     def close(self) -> None:
         """Remove the socket, since the instance has ended. No command waits for the job any longer."""
@@ -353,6 +359,9 @@ class Handover:
             await anyio.sleep(RETRY_SECONDS)
         except asyncio.CancelledError:  # the agent stops; Python 3.11 would print a traceback for each connection
             return
+        except Exception as error:  # noqa: BLE001 - `watch` raises it
+            self._failure = error
+            self._notify()
         finally:
             connection.close()
             if self._connection is connection:

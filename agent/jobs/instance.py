@@ -16,17 +16,25 @@ import structlog
 from anyio import to_thread
 from anyio.abc import TaskGroup
 
-from rmctl.agent.containers.engine import EngineError
+from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import Images
 from rmctl.agent.jobs import probes
-from rmctl.agent.jobs.adoption import determine_exit, exited, needs_clearing
+from rmctl.agent.jobs.adoption import determine_exit, exited, needs_clearing, save_readiness
 from rmctl.agent.jobs.folders import ExitFile, Folder
 from rmctl.agent.jobs.handover import Handover
 from rmctl.agent.jobs.masking import NOTHING, Mask
-from rmctl.agent.jobs.probes import EAGER_SECONDS, SETTLING_SECONDS, ProbeHealth, ProbeTarget, run_probe
+from rmctl.agent.jobs.probes import (
+    EAGER_SECONDS,
+    SETTLING_SECONDS,
+    Inconclusive,
+    ProbeHealth,
+    ProbeResult,
+    ProbeTarget,
+    run_probe,
+)
 from rmctl.agent.order import Order, Probe
-from rmctl.agent.shim.files import read_json
-from rmctl.agent.shim.processes import boottime, marker, members, signal_each, start_time
+from rmctl.agent.shim.files import read_json, replace_json
+from rmctl.agent.shim.processes import boot_id, boottime, lives, marker, members, signal_each, start_time
 from rmctl.resources.records.agent_report import Instance
 
 INSIST_SECONDS = 15.0
@@ -40,6 +48,7 @@ STORE_SECONDS = 1.0
 
 log = structlog.get_logger()
 
+DISOWNED_FILE = "disowned.json"
 ENGINE_SILENT = "the container engine does not answer"
 
 Report = Callable[[Instance], Awaitable[None]]
@@ -73,7 +82,9 @@ class JobInstance:
         self._engine = engine
         """Set if the instance is a container, which has its id as its name."""
         self._started = started
-        self._health = ProbeHealth(ready=facts.state == "ready")
+        self._health = ProbeHealth(
+            ready=facts.state == "ready", not_ready=not facts.ready, detail=facts.not_ready_detail
+        )
         self._shim: subprocess.Popen[bytes] | None = None
         self._handle: int | None = None
         self._tasks: TaskGroup | None = None
@@ -82,13 +93,26 @@ class JobInstance:
         self.ended = anyio.Event()
         self.listed = False
         """Whether a Hello has listed it."""
+        self.watched = False
+        """Whether a task has been started to call `run`."""
+        self.recalled = False
+        """Whether a restored server has asked for its exit, which the lost database had acknowledged."""
+        self.owner = "" if (folder.path / DISOWNED_FILE).exists() else order.job_uid
+        """The uid of the job that owns the data in the job's directory and volumes; empty after `disown`."""
+        self._inconclusive = ""
+
+    async def disown(self) -> None:
+        """Leave the data to the next job of this name. Raises OSError."""
+        if self.owner and self.folder.path.exists():
+            await to_thread.run_sync(replace_json, self.folder.path / DISOWNED_FILE, {})
+        self.owner = ""
 
     def attach(self, pid: int, shim: subprocess.Popen[bytes] | None) -> None:
         """Take over a running job with this pid. `shim` is its parent process, or None if the instance was adopted."""
-        self._shim = shim
+        self._shim = shim or self._shim
         found = self.folder.shim()
         job = self.folder.job()
-        if found is not None and hasattr(os, "pidfd_open"):
+        if found is not None and self._handle is None:
             self._handle = _pidfd(found.pid, found.start_time)
         if job is not None:
             self._started = job.started
@@ -104,19 +128,24 @@ class JobInstance:
         await self.change(handover=payload)
 
     async def run(self) -> None:
-        """Watch the instance until it has ended, and report its exit."""
-        async with anyio.create_task_group() as tasks:
-            self._tasks = tasks
-            await self.handover.open()
-            tasks.start_soon(self._probe_readiness)
-            if self.order.liveness is not None:
-                tasks.start_soon(self._probe_liveness, self.order.liveness)
-            if self.folder.stop_asked:
-                self._signal_shim()
-            await self._wait_for_shim()
-            tasks.cancel_scope.cancel()
+        """Watch the instance until it has ended, and report its exit. It may be called again after it has failed."""
+        try:
+            async with anyio.create_task_group() as tasks:
+                self._tasks = tasks
+                await self.handover.open()
+                tasks.start_soon(self.handover.watch)
+                tasks.start_soon(self._probe_readiness)
+                if self.order.liveness is not None:
+                    tasks.start_soon(self._probe_liveness, self.order.liveness)
+                request = read_json(self.folder.path / "stop.json")
+                if request is not None:
+                    self._signal_shim()
+                    tasks.start_soon(self._insist, request["grace"] + INSIST_SECONDS)
+                await self._wait_for_shim()
+                tasks.cancel_scope.cancel()
+        finally:
+            self._tasks = None  # from here on `stop` must not start `_insist`
         self.handover.close()
-        self._tasks = None  # from here on `stop` must not start `_insist`
         await self._remove_container()
         end = await to_thread.run_sync(determine_exit, self.folder)
         if self._handle is not None:
@@ -180,15 +209,11 @@ class JobInstance:
     async def _wait_for_shim(self) -> None:
         if self._handle is not None:
             await anyio.wait_readable(self._handle)
-        else:
-            await to_thread.run_sync(self._poll, abandon_on_cancel=True)
+        elif (shim := self.folder.shim()) is not None and shim.boot_id == boot_id():
+            while lives(shim.pid, shim.start_time):  # noqa: ASYNC110 - there is no pidfd to wait for
+                await anyio.sleep(POLL_SECONDS)
         if self._shim is not None:
             await to_thread.run_sync(self._shim.wait)
-
-    def _poll(self) -> None:
-        """Wait for the shim on kernels without pidfd."""
-        while self.folder.has_living_shim():
-            time.sleep(POLL_SECONDS)
 
     def _signal_shim(self) -> None:
         if self._handle is not None:
@@ -214,7 +239,7 @@ class JobInstance:
         probe = self.order.readiness
         while True:
             if probe is not None:
-                problem = await run_probe(probe, self.target)
+                problem = await self._probe(probe)
                 self._health = probes.after_readiness_probe(self._health, probe, problem)
             age = self._age()
             self._health = probes.after_time(self._health, probe, age)
@@ -224,6 +249,24 @@ class JobInstance:
             if self.facts.state == "stopping" or (probe is None and self.facts.state == "ready"):
                 return
             await anyio.sleep(self._pause(probe, age))
+
+    async def _probe(self, probe: Probe) -> ProbeResult:
+        result = await run_probe(probe, self.target)
+        if isinstance(result, str) and probe.exec and not await self._engine_responds():
+            result = Inconclusive(ENGINE_SILENT)
+        reason = result.reason if isinstance(result, Inconclusive) else ""
+        if reason and reason != self._inconclusive:
+            log.warning("a probe is inconclusive and does not count", instance=self.facts.id, reason=reason)
+            self._inconclusive = reason
+        return result
+
+    async def _engine_responds(self) -> bool:
+        """True if the instance is not a container."""
+        with anyio.move_on_after(probes.ANSWER_SECONDS), suppress(EngineError):
+            if self._engine is not None:
+                await self._engine.call(Engine.version)
+            return True
+        return False
 
     def _age(self) -> float:
         """For how many seconds the job has run; 0 while the engine still creates its container."""
@@ -243,7 +286,7 @@ class JobInstance:
         """Probe from readiness on, the first time at once."""
         await self._ready.wait()
         while self.facts.state != "stopping":
-            problem = await run_probe(probe, self.target)
+            problem = await self._probe(probe)
             self._health = probes.after_liveness_probe(self._health, probe, problem, boottime() - self._started)
             await self._act()
             await anyio.sleep(probe.period_seconds)
@@ -265,12 +308,15 @@ class JobInstance:
             now = time.time()
             await to_thread.run_sync(self.folder.set_ready, now)
             version = await self._find_version()
-            await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=version)
+            if self.facts.state == "running":  # a stop may have arrived meanwhile
+                await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=version)
         elif self.facts.state == "running" and health.detail != self.facts.not_ready_detail:
             if self._age() >= SLOW_SECONDS:
                 await self.change(not_ready_detail=health.detail)
         elif self.facts.state == "ready" and health.not_ready == self.facts.ready:
-            await self.change(ready=not health.not_ready, not_ready_detail=health.detail if health.not_ready else "")
+            ready, detail = not health.not_ready, health.detail if health.not_ready else ""
+            await to_thread.run_sync(lambda: save_readiness(self.folder, ready=ready, detail=detail))
+            await self.change(ready=ready, not_ready_detail=detail)
 
     async def _find_version(self) -> str | None:
         """The digest of the image of a container, unless its engine is away or does not know it."""
@@ -282,7 +328,9 @@ class JobInstance:
 
 
 def _pidfd(pid: int, started: int) -> int | None:
-    """A descriptor of this process, or None if it has ended."""
+    """A descriptor of this process, or None if it has ended, or if Python or the kernel lacks pidfds."""
+    if not (hasattr(os, "pidfd_open") and hasattr(signal, "pidfd_send_signal")):
+        return None
     try:
         handle = os.pidfd_open(pid)
     except OSError:

@@ -11,8 +11,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from rmctl.agent.errors import INVALID_SPEC, NO_PROGRAM
+from rmctl.agent.errors import AGENT_FAULT, INVALID_SPEC, NO_PROGRAM
 from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.shim.child import SHIM_FAULT
+from rmctl.agent.shim.files import memory_file
+from rmctl.agent.shim.processes import shim_failed
 from rmctl.resources.canonical_json import Document
 
 CODE = "import sys; sys.path.append(sys.argv[1]); from rmctl.agent.shim.main import main; sys.exit(main(sys.argv[2]))"
@@ -21,6 +24,8 @@ START = (sys.executable, "-I", "-S", "-X", "utf8", "-c")
 """Runs code with the standard library only."""
 INTERPRETER = (*START, CODE, ROOT)
 UMASK = 0o022
+SHIM_ERRORS = "shim.err"
+MAX_ERROR_LENGTH = 500
 REFUSALS = {
     **dict.fromkeys((errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOEXEC), NO_PROGRAM),
     **dict.fromkeys((errno.ENOTDIR, errno.ELOOP, errno.EISDIR), NO_PROGRAM),
@@ -62,8 +67,8 @@ def launch(
 
     `cwd` is the descriptor of its folder, `fence` a file with the time at which it stops if the server is unreachable,
     `output` the order for `shim.output.Writer`, `group` the control group that limits its memory. `text` is its
-    standard input, and `clear` a command that gets the same text once the job has ended. Text and environment are sent
-    through a pipe, so that secrets are not written to disk. Nothing is started if the agent dies meanwhile.
+    standard input, and `clear` a command that gets the same text once the job has ended. The order is passed as a file
+    in memory, so that secrets are not written to disk, and yet outlive this agent.
     """
     lock = folder.lock()
     if lock is None:
@@ -83,26 +88,23 @@ def launch(
             "input": text,
             "clear": clear,
         }
-        shim = _spawn(folder, (lock, cwd))
-        assert shim.stdin is not None
+        shim = _spawn(folder, order, (lock, cwd))
         assert shim.stdout is not None
-        with shim.stdin as pipe, shim.stdout as answer:
-            try:
-                pipe.write(json.dumps(order).encode())
-                pipe.close()
-            except BrokenPipeError:
-                pass
+        with shim.stdout as answer:
             words = answer.readline()
     finally:
         os.close(lock)
     return _read_answer(folder, words, command[0], shim)
 
 
-def _spawn(folder: Folder, keep: tuple[int, ...]) -> subprocess.Popen[bytes]:
-    with (folder.path / "shim.err").open("ab") as errors:
+def _spawn(folder: Folder, order: Document, keep: tuple[int, ...]) -> subprocess.Popen[bytes]:
+    with (
+        (folder.path / SHIM_ERRORS).open("ab") as errors,
+        os.fdopen(memory_file(json.dumps(order).encode()), "rb") as stdin,
+    ):
         return subprocess.Popen(
             (*INTERPRETER, str(folder.path)),
-            stdin=subprocess.PIPE,
+            stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=errors,
             env={"PATH": os.defpath},
@@ -119,9 +121,19 @@ def _read_answer(folder: Folder, words: bytes, program: str, shim: subprocess.Po
         job = folder.job()
         if job is not None:  # it may have run, so its exit is determined like any other
             return Launched(job.pid, shim)
-        said = (folder.path / "shim.err").read_text(errors="replace").strip().rpartition("\n")[2]
+        said = last_shim_error(folder)
         return NotLaunched(f"its shim exited before starting it{f': {said}' if said else ''}")
     if "pid" in answer:
         return Launched(answer["pid"], shim)
     shim.wait()
+    if answer["errno"] == SHIM_FAULT:
+        return NotLaunched(shim_failed(answer["error"]), AGENT_FAULT)
     return NotLaunched(f"{program}: {answer['error']}", REFUSALS.get(answer["errno"], ""))
+
+
+def last_shim_error(folder: Folder) -> str:
+    """The last line that the shim wrote to stderr, which names its exception if it crashed."""
+    try:
+        return (folder.path / SHIM_ERRORS).read_text(errors="replace").strip().rpartition("\n")[2][:MAX_ERROR_LENGTH]
+    except OSError:
+        return ""

@@ -63,14 +63,16 @@ def remember(folder: Path, secrets: Mapping[str, str], key: bytes) -> None:
     replace_json(folder / MASKS_FILE, {"names": sorted(secrets), "digests": digests})
 
 
-def restore(folder: Path, pid: int | None, key: bytes) -> Mask:
-    """The mask of an adopted instance, from the environment of its process, or from the stored digests."""
+def list_names(folder: Path) -> list[str]:
+    """The variables and file paths of an instance's secrets."""
+    return list((read_json(folder / MASKS_FILE) or {}).get("names", ()))
+
+
+def restore(folder: Path, key: bytes) -> Mask:
+    """The mask of an instance whose secrets are not available, from the stored digests."""
     found = read_json(folder / MASKS_FILE)
     if found is None:
         return NOTHING
-    values = _read_environment(pid, found["names"]) if pid is not None else None
-    if values is not None:
-        return Mask(values)
     return Mask(digests=[Digest(int(length), str(digest)) for length, digest in found["digests"]], key=key)
 
 
@@ -90,19 +92,6 @@ def load_key(data: Path) -> bytes:
 
 def digest_of(value: bytes, key: bytes) -> str:
     return hashlib.blake2b(value, key=key, digest_size=16).hexdigest()
-
-
-def _read_environment(pid: int, names: Iterable[str]) -> list[str] | None:
-    """The values of variables of a process, or None if it cannot be read or has unset one."""
-    try:
-        block = Path(f"/proc/{pid}/environ").read_bytes()
-    except OSError:
-        return None
-    pairs = dict(entry.split(b"=", 1) for entry in block.split(b"\0") if b"=" in entry)
-    keys = [os.fsencode(name) for name in names]
-    if any(key not in pairs for key in keys):
-        return None
-    return [pairs[key].decode("utf-8", "surrogateescape") for key in keys]
 
 
 def _mask_by_digest(data: bytes, digest: Digest, key: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import signal
@@ -20,6 +21,7 @@ from anyio import to_thread
 from rmctl.agent.jobs.environment import url_host
 from rmctl.agent.order import Probe
 from rmctl.agent.shim.processes import members, never_ready, not_alive, signal_each
+from rmctl.agent.tasks import wait_in_thread
 
 ANSWER_SECONDS = 5.0
 END_SECONDS = 0.05
@@ -30,13 +32,27 @@ SETTLING_SECONDS = 1.0
 """A job without a readiness probe is ready after this time."""
 EAGER_SECONDS = 1.0
 """The longest pause between readiness probes before the job is ready, whatever its period."""
+EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOBUFS)
+"""Errors that mean that the agent is out of descriptors, memory or processes."""
+
+
+@dataclass(frozen=True)
+class Inconclusive:
+    """A probe that could not be run properly, which says nothing about the job."""
+
+    reason: str
+
+
+ProbeResult = str | Inconclusive | None
+"""None for a success, or else why the job has failed the probe."""
 
 
 @dataclass(frozen=True)
 class ProbeTarget:
     """The folder, environment and address of a job. `port` is its first declared tcp port, or 0.
 
-    `wrapper` is the beginning of a command line that runs the rest of it inside of the job's container.
+    `wrapper` is the beginning of a command line that runs the rest of it inside of the job's container. `missing`
+    names secret variables of the job that `env` lacks.
     """
 
     folder: Path
@@ -44,29 +60,36 @@ class ProbeTarget:
     address: str
     port: int
     wrapper: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+
+    @property
+    def missing_note(self) -> str:
+        return f"{', '.join(self.missing)} not set, since an older agent started this job: restart the job"
 
 
-async def run_probe(probe: Probe, target: ProbeTarget) -> str | None:
-    """Run a probe once. Returns None if it succeeds, else the reason."""
+async def run_probe(probe: Probe, target: ProbeTarget) -> ProbeResult:
     if probe.exec:
-        return await _exec(probe.exec, target)
+        result = await _exec(probe.exec, target)
+        return (
+            Inconclusive(f"{result}; {target.missing_note}") if isinstance(result, str) and target.missing else result
+        )
     if probe.tcp:
         return await _tcp(target.address, probe.tcp)
-    return await to_thread.run_sync(_http, probe.http, target, abandon_on_cancel=True)
+    return await wait_in_thread(_http, probe.http, target)
 
 
-async def _tcp(address: str, port: int) -> str | None:
+async def _tcp(address: str, port: int) -> ProbeResult:
     try:
         with anyio.fail_after(ANSWER_SECONDS):
             await (await anyio.connect_tcp(address, port)).aclose()
     except TimeoutError:
         return f"tcp {port} timed out"
-    except OSError:
-        return f"tcp {port} refuses connections"
+    except OSError as error:
+        return _exhausted(error) or f"tcp {port} refuses connections"
     return None
 
 
-def _http(url: str, target: ProbeTarget) -> str | None:
+def _http(url: str, target: ProbeTarget) -> ProbeResult:
     if url.startswith("/"):
         url = f"http://{url_host(target.address)}:{target.port}{url}"
     try:
@@ -79,26 +102,33 @@ def _http(url: str, target: ProbeTarget) -> str | None:
             connection.close()
     except TimeoutError:
         return f"{url} timed out"
-    except (OSError, HTTPException, ValueError):
-        return f"{url} cannot be read"
+    except (OSError, HTTPException, ValueError) as error:
+        return _exhausted(error) or f"{url} cannot be read"
     return None if 200 <= status < 400 else f"{url} answers {status}"
 
 
-async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> str | None:
+async def _exec(argv: tuple[str, ...], target: ProbeTarget) -> ProbeResult:
     try:
         command = await to_thread.run_sync(ProbeCommand, argv, target)
     except (OSError, ValueError) as error:
-        return f"{argv[0]} cannot be run: {error}"
+        return _exhausted(error) or f"{argv[0]} cannot be run: {error}"
     code = None
     try:
         with anyio.move_on_after(ANSWER_SECONDS):
-            code = await to_thread.run_sync(command.process.wait, abandon_on_cancel=True)
+            code = await wait_in_thread(command.process.wait)
     finally:
         with anyio.CancelScope(shield=True):
             await to_thread.run_sync(command.end)
     if code is None:
         return f"{argv[0]} timed out"
     return None if code == 0 else f"{argv[0]} exited with {code}"
+
+
+def _exhausted(error: BaseException) -> Inconclusive | None:
+    for cause in (error, error.__cause__):  # anyio wraps the error of a connection attempt
+        if isinstance(cause, OSError) and cause.errno in EXHAUSTED:
+            return Inconclusive(f"the agent cannot run the probe: {cause.strerror}")
+    return None
 
 
 class ProbeCommand:
@@ -144,7 +174,9 @@ class ProbeCommand:
 
     def _nothing_runs(self, seconds: float) -> bool:
         """Whether all processes have closed the pipe, at the latest after so many seconds."""
-        return bool(select.select([self._pipe], [], [], seconds)[0])
+        poller = select.poll()  # `select` fails for descriptors above 1023, which a busy agent has
+        poller.register(self._pipe, select.POLLIN)
+        return bool(poller.poll(seconds * 1000))
 
 
 @dataclass(frozen=True)
@@ -176,17 +208,19 @@ def after_time(health: ProbeHealth, readiness: Probe | None, age: float) -> Prob
     return health
 
 
-def after_readiness_probe(health: ProbeHealth, probe: Probe, problem: str | None) -> ProbeHealth:
+def after_readiness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult) -> ProbeHealth:
     """The health after a readiness probe; `problem` is None if it succeeded. Failures never stop the instance."""
     if problem is None:
         return replace(health, ready=True, not_ready=False, misses=0, detail="")
+    if isinstance(problem, Inconclusive):
+        return health if health.ready else replace(health, detail=problem.reason)
     if not health.ready:
         return replace(health, detail=problem)
     misses = health.misses + 1
     return replace(health, misses=misses, not_ready=health.not_ready or misses >= probe.failures, detail=problem)
 
 
-def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: str | None, age: float) -> ProbeHealth:
+def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: ProbeResult, age: float) -> ProbeHealth:
     """The health after a liveness probe; `failures` failed ones in a row stop the instance.
 
     Failures count only once the instance is ready, and before the first success only after `graceSeconds`.
@@ -195,6 +229,8 @@ def after_liveness_probe(health: ProbeHealth, probe: Probe, problem: str | None,
         return replace(health, lively_misses=0)
     if problem is None:
         return replace(health, lively_misses=0, lively=True)
+    if isinstance(problem, Inconclusive):
+        return health
     if not health.lively and age < probe.grace_seconds:
         return replace(health, detail=problem)
     misses = health.lively_misses + 1

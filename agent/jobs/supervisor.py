@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,32 +11,39 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 import structlog
-from anyio import CancelScope, Lock, to_thread
+from anyio import CancelScope, Lock, sleep, to_thread
 from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import LASTS, ImageAsk, Images
-from rmctl.agent.errors import FOLDER_GONE, NO_IMAGE, NO_RUNTIME, NOT_PREPARED, PORT_TAKEN, Refusal, log_and_contain
-from rmctl.agent.jobs import admission, containers, environment, folders, logs, masking
+from rmctl.agent.errors import FOLDER_GONE, NO_IMAGE, NO_RUNTIME, NOT_PREPARED, PORT_TAKEN, Refusal
+from rmctl.agent.jobs import admission, containers, environment, folders, launch_context, logs, masking
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import first_facts, read_instance
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, without_old_texts
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
+from rmctl.agent.jobs.instance_table import InstanceTable
 from rmctl.agent.jobs.job_files import masked
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
+from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.orphans import find_instances, stop_orphans
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.order import Applied, Deferred, JobFile, Order, Outcome, Rejected, folder_name, job_of
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.processes import STOPPED, SUPERSEDED
+from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
+from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER
 
 RETRY_SECONDS = 5.0
 SUPERSEDED_GRACE_SECONDS = 4.0
+PREDECESSOR_RETRY_SECONDS = 1.0
+READOPT_DELAY_SECONDS = 0.2
+MAX_READOPTIONS, READOPTION_WINDOW_SECONDS = 3, 60.0
+"""The agent exits if watching one instance fails more often than this within the window."""
 
 log = structlog.get_logger()
 
@@ -88,7 +95,7 @@ class Supervisor:
         self._files = InstanceFiles(data, self._jobs, address, images)
         self._shares = shares
         """The folders of this node that containers may use."""
-        self._by_id: dict[str, JobInstance] = {}
+        self._table = InstanceTable()
         self._prepared: dict[str, Prepared] = {}
         self._folders: WeakValueDictionary[str, Lock] = WeakValueDictionary()
         self.orphans: frozenset[str] = frozenset()
@@ -101,21 +108,27 @@ class Supervisor:
 
     def instances(self) -> tuple[JobInstance, ...]:
         """All running instances, and the ended ones that are still known."""
-        return tuple(self._by_id.values())
+        return self._table.list_all()
 
     def alive(self) -> frozenset[str]:
         """The ids of the running instances."""
         return frozenset(instance.facts.id for instance in self.instances() if instance.facts.alive)
 
     def find(self, instance_id: str) -> JobInstance | None:
-        return self._by_id.get(instance_id)
+        return self._table.find(instance_id)
+
+    def instances_of(self, order: Order) -> tuple[JobInstance, ...]:
+        """The instances of the order's job."""
+        return tuple(
+            other for other in self._table.in_directory(order.folder_name) if other.order.job_uid == order.job_uid
+        )
 
     def list_reportable(self) -> tuple[Instance, ...]:
         """The instances for a Hello: those that run, and those whose end the server has not acknowledged."""
         found = [
             instance
-            for instance in self._by_id.values()
-            if instance.facts.alive or not instance.folder.end_acknowledged
+            for instance in self.instances()
+            if instance.facts.alive or instance.recalled or not instance.folder.end_acknowledged
         ]
         for instance in found:
             instance.listed = True
@@ -128,7 +141,9 @@ class Supervisor:
         await to_thread.run_sync(remove_sockets, self._data, [path.name for path in found])
         for path in found:
             await self._adopt(Folder(path))
-        self.orphans = frozenset(await to_thread.run_sync(find_instances)) - self._by_id.keys()
+        self.orphans = frozenset(await to_thread.run_sync(find_instances)) - {
+            instance.facts.id for instance in self.instances()
+        }
         await self._files.sweep_secrets(self.alive() | self.orphans)
         await to_thread.run_sync(cgroups.sweep, self._groups)
 
@@ -138,9 +153,13 @@ class Supervisor:
             log.info("removed an instance that was never started", instance=folder.path.name)
             await to_thread.run_sync(folder.remove)
             return
-        mask = masking.restore(folder.path, found.facts.pid if found.facts.alive else None, self._key)
-        instance = self._make_instance(found.order, folder, found.facts, self._environment(found.order, {}), mask)
-        self._by_id[found.order.instance] = instance
+        if found.facts.alive:
+            directory, public = self._jobs / found.order.folder_name, self._environment(found.order, {})
+            context = await to_thread.run_sync(launch_context.recover, folder, directory, public, self._key)
+        else:
+            context = LaunchContext({}, masking.restore(folder.path, self._key))
+        instance = self._make_instance(found.order, folder, found.facts, context)
+        self._table.add(instance)
         if found.facts.alive:
             log.info(
                 "adopted a running instance", instance=found.order.instance, job=found.order.job, pid=found.facts.pid
@@ -166,7 +185,7 @@ class Supervisor:
         With `prepare` it only reserves its resources and ports, until `start_prepared`. A prepared instance is kept in
         memory, as its secrets are, so that it does not survive a restart of the agent.
         """
-        known = self._by_id.get(order.instance)
+        known = self._table.find(order.instance)
         if known is not None:
             return Applied(known.facts.pid or 0)
         if order.instance in self.orphans:
@@ -176,6 +195,8 @@ class Supervisor:
         folder = Folder(self._instances / order.instance)
         if image is not None:
             await self._images.refresh()
+        if (delay := await self._remove_predecessors(order)) is not None:
+            return delay
         try:
             order = admission.resolve_shares(environment.resolve_references(order, self._address), self._shares)
             resolved = environment.resolve_files(files, order, self._address)
@@ -185,9 +206,9 @@ class Supervisor:
         pulled = Applied() if image is None else self._images.pull(image)
         if isinstance(pulled, Deferred):
             return Rejected(NO_IMAGE, pulled.detail) if pulled.code == LASTS else pulled
-        mask = Mask(given.masked.values())
-        instance = self._make_instance(order, folder, first_facts(order, self._node), given.env, mask)
-        self._by_id[order.instance] = instance
+        context = LaunchContext(given.env, Mask(given.masked.values()))
+        instance = self._make_instance(order, folder, first_facts(order, self._node), context)
+        self._table.add(instance)
         if prepare:
             self._prepared[order.instance] = given
             await instance.change(state="prepared")
@@ -196,7 +217,7 @@ class Supervisor:
 
     async def start_prepared(self, instance_id: str) -> Outcome:
         """Start a prepared instance. Repeating the call returns the running one."""
-        prepared, instance = self._prepared.pop(instance_id, None), self._by_id.get(instance_id)
+        prepared, instance = self._prepared.pop(instance_id, None), self._table.find(instance_id)
         if instance is not None and prepared is None:
             return Applied(instance.facts.pid or 0)
         if instance is None or prepared is None:
@@ -213,20 +234,40 @@ class Supervisor:
                 self._watch(instance)
                 await self._forget_older(order)
             else:
-                instance.handover.close()
-                del self._by_id[order.instance]
-                await to_thread.run_sync(instance.folder.remove)
-                await self._files.remove_secrets(order.instance)
-                if instance.listed or instance.facts.state == "prepared":
-                    await instance.change(state="exited", reason=outcome.detail)
+                await self._discard(instance, outcome.detail)
         return outcome
+
+    async def _discard(self, instance: JobInstance, reason: str) -> None:
+        """Drop an instance whose job never ran."""
+        instance.handover.close()
+        instance.ended.set()
+        await self._remove(instance)
+        await self._files.remove_secrets(instance.order.instance)
+        if instance.listed or instance.facts.state == "prepared":
+            await instance.change(state="exited", reason=reason)
+
+    async def _remove(self, instance: JobInstance) -> None:
+        self._table.remove(instance)
+        await to_thread.run_sync(instance.folder.remove)
+
+    async def readopt(self, instance_id: str, problem: str) -> None:
+        """After a command has failed halfway: watch its instance if the job was launched, or else drop it."""
+        instance = self._table.find(instance_id)
+        if instance is None or instance.watched or instance.ended.is_set() or instance_id in self._prepared:
+            return
+        found = await to_thread.run_sync(read_instance, instance.folder, self._node)
+        if found is None:
+            await self._discard(instance, problem)
+            return
+        instance.attach(found.facts.pid or 0, None)
+        await instance.change(state="running")
+        self._watch(instance)
 
     async def stop(self, instance_id: str, reason: str, grace: float | None) -> Outcome:
         """Request a stop. Applied means that it is on disk; the exit is reported later."""
-        instance = self._by_id.get(instance_id)
+        instance = self._table.find(instance_id)
         if instance is not None and self._prepared.pop(instance_id, None) is not None:
-            del self._by_id[instance_id]
-            await instance.change(state="exited", reason=reason)
+            await self._discard(instance, reason)
         elif instance is not None and instance.facts.alive:
             try:
                 await instance.stop(reason, instance.order.stop_grace_seconds if grace is None else grace)
@@ -238,7 +279,7 @@ class Supervisor:
 
     async def reload(self, instance_id: str, files: Sequence[JobFile], signal: int) -> Outcome:
         """Write the changed files of a running instance, and send it the signal. An ended one needs neither."""
-        instance = self._by_id.get(instance_id)
+        instance = self._table.find(instance_id)
         if instance is None or not instance.facts.alive:
             return Applied()
         return await _answer(self._files.reload(instance, files, signal))
@@ -248,10 +289,10 @@ class Supervisor:
         assert self._tasks is not None, "call open() first"
         if instance.facts.state != "stopping":
             await instance.change(state="stopping")
-            self._tasks.start_soon(log_and_contain, stop_orphans, (instance.order.instance,))
+            self._tasks.start_soon(supervised, stop_orphans, (instance.order.instance,))
 
     async def supersede(self, instance_id: str) -> None:
-        instance = self._by_id.get(instance_id)
+        instance = self._table.find(instance_id)
         if instance is not None:
             await self.stop(instance_id, SUPERSEDED, min(SUPERSEDED_GRACE_SECONDS, instance.order.stop_grace_seconds))
 
@@ -261,46 +302,88 @@ class Supervisor:
         await stop_orphans(instances)
         self.orphans -= instances
 
-    def list_idle_folders(self) -> list[tuple[str, str, str]]:
-        """Project, job and uid (empty if unknown) of the job folders without a running instance."""
-        if not self._jobs.is_dir():
-            return []
-        alive = {instance.order.folder_name for instance in self.instances() if instance.facts.alive}
-        uids = {instance.order.folder_name: instance.order.job_uid for instance in self.instances()}
-        names = sorted(path.name for path in self._jobs.iterdir())
-        return [(*job_of(name), uids.get(name, "")) for name in names if name not in alive]
+    def list_job_directories(self) -> list[tuple[str, str, str]]:
+        """Project, job and uid (empty if unknown) of every job that has data on this node."""
+        names = set(self._table.list_directories())
+        with suppress(OSError):
+            names.update(path.name for path in self._jobs.iterdir())
+        return [(*job_of(name), uid) for name in sorted(names) for uid in sorted(self._table.owners(name)) or [""]]
 
-    async def forget(self, project: str, job: str, uid: str) -> None:
-        """Remove the files of a deleted job, once its instances have ended.
+    async def forget(self, project: str, job: str, uid: str) -> Applied | Deferred:
+        """Remove the data of a deleted job, once its instances have ended. It stays if a newer job already uses it.
 
-        The job folder stays if a new job of the same name uses it.
+        The instances are removed last: until then they mark the data as the deleted job's.
         """
         name = folder_name(project or "default", job)
-        for instance in [instance for instance in self.instances() if instance.order.folder_name == name]:
+        deleted = [one for one in self._table.in_directory(name) if one.order.job_uid == uid or not one.owner]
+        for instance in deleted:
             if instance.order.instance in self._prepared:
                 await self.stop(instance.order.instance, STOPPED, 0)
-            elif instance.order.job_uid == uid:
-                await instance.ended.wait()
-                self._by_id.pop(instance.order.instance, None)
-                await to_thread.run_sync(instance.folder.remove)
+            await instance.ended.wait()
         async with self._folder(name):
-            if not any(instance.order.folder_name == name for instance in self.instances()):
-                if self._images.version:
-                    await self._remove_volumes(name)
-                await to_thread.run_sync(folders.remove, self._jobs, name)
-                await to_thread.run_sync(logs.mark_deleted, self.logs / name)
-                self._files.forget(name)
+            if set(self._table.in_directory(name)) <= set(deleted):
+                problem = await self._remove_data(name, has_volumes=any(one.order.image for one in deleted))
+                if problem:
+                    log.warning("cannot remove the data of a deleted job; retrying later", job=name, reason=problem)
+                    return Deferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)
+            for instance in deleted:
+                await self._remove(instance)
+        return Applied()
+
+    async def _remove_data(self, name: str, *, has_volumes: bool) -> str:
+        """Remove a job's volumes and directory. Returns the reason if something is left."""
+        try:
+            if has_volumes or self._images.version:
+                await self._remove_volumes(name)
+        except EngineError as error:
+            if has_volumes:
+                return str(error)
+        await to_thread.run_sync(folders.remove, self._jobs, name)
+        if await to_thread.run_sync(os.path.lexists, self._jobs / name):
+            return f"{self._jobs / name} has files that the agent cannot delete"
+        await to_thread.run_sync(logs.mark_deleted, self.logs / name)
+        self._files.forget(name)
+        return ""
+
+    async def _remove_predecessors(self, order: Order) -> Deferred | None:
+        """Remove what deleted jobs of the same name have left, so that a new job starts without their data."""
+        for uid in sorted(self._table.predecessors(order)):
+            running = [
+                one for one in self._table.in_directory(order.folder_name) if one.owner == uid and one.facts.alive
+            ]
+            for instance in running:
+                if instance.facts.state != "stopping":
+                    await self.supersede(instance.order.instance)
+            if running:
+                return Deferred("a deleted job of the same name is still stopping", PREDECESSOR_RETRY_SECONDS)
+            outcome = await self.forget(order.project, order.job, uid)
+            if isinstance(outcome, Deferred):
+                return outcome
+        return None
+
+    async def follow_restore(self, expected: Iterable[str], lost_jobs: Iterable[str]) -> None:
+        """Prepare the Hello for a restored server. Raises OSError.
+
+        The `expected` instances are listed even if their exit was acknowledged. The jobs with the uids `lost_jobs` were
+        created after the backup and never deleted, so applying them again must find their data.
+        """
+        for instance in filter(None, map(self._table.find, expected)):
+            instance.recalled = True
+        lost = set(lost_jobs)
+        for instance in self.instances():
+            if instance.owner in lost:
+                await instance.disown()
 
     def acknowledge_end(self, instance_id: str) -> None:
         """Record that the server has stored how an instance ended."""
-        instance = self._by_id.get(instance_id)
+        instance = self._table.find(instance_id)
         if instance is not None:
             instance.folder.set_end_acknowledged()
 
     def _admit(self, order: Order, secrets: Mapping[str, str]) -> dict[str, str]:
         """The environment of a job that fits on this node. Raises Refusal."""
         env = self._environment(order, secrets)
-        alive = [instance.order for instance in self._by_id.values() if instance.facts.alive]
+        alive = [instance.order for instance in self.instances() if instance.facts.alive]
         admit(order, self._resources, alive, has_engine=bool(order.image and self._images.find_socket()))
         return env
 
@@ -379,53 +462,63 @@ class Supervisor:
     def _environment(self, order: Order, secrets: Mapping[str, str]) -> dict[str, str]:
         return environment.build(order, secrets, os.environ, address=self._address, socket=str(self._socket(order)))
 
-    def _make_instance(
-        self, order: Order, folder: Folder, facts: Instance, env: Mapping[str, str], mask: Mask
-    ) -> JobInstance:
+    def _make_instance(self, order: Order, folder: Folder, facts: Instance, context: LaunchContext) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in order.ports if port.endswith("/tcp")), 0)
-        wrapper: tuple[str, ...] = ()
+        directory = self._jobs / order.folder_name
         if order.image:  # the container has an environment of its own
-            wrapper, env = (*containers.RUNNER, "exec", str(folder.container), order.instance), {"PATH": os.defpath}
-        target = ProbeTarget(self._jobs / order.folder_name, env, self._address, tcp, wrapper)
+            wrapper = (*containers.RUNNER, "exec", str(folder.container), order.instance)
+            target = ProbeTarget(directory, {"PATH": os.defpath}, self._address, tcp, wrapper)
+        else:
+            target = ProbeTarget(directory, context.env, self._address, tcp, missing=context.missing)
         engine = self._images if order.image else None
         return JobInstance(
-            order, folder, facts, target, self._report, socket=self._socket(order), engine=engine, mask=mask
+            order, folder, facts, target, self._report, socket=self._socket(order), engine=engine, mask=context.mask
         )
 
     def sweep_containers(self) -> None:
         """Remove the containers of instances that have ended while their engine was away."""
         assert self._tasks is not None, "call open() first"
-        self._tasks.start_soon(log_and_contain, self._sweep_containers)
+        self._tasks.start_soon(supervised, self._sweep_containers)
 
     async def _sweep_containers(self) -> None:
         label = f"{containers.OWNER}={self._data}"
         with suppress(EngineError):  # the engine is gone again; the next one is asked again
             for name in await self._images.call(lambda engine: engine.list_containers(label)):
-                instance = self._by_id.get(name)
+                instance = self._table.find(name)
                 if name not in self.orphans and (instance is None or not instance.facts.alive):
                     log.info("removing a container that was left behind", instance=name)
                     await self._images.call(partial(Engine.remove_container, name=name))
 
     async def _remove_volumes(self, folder: str) -> None:
-        """Remove the volumes of a deleted job."""
+        """Remove the volumes of a deleted job. Raises EngineError."""
         label = f"{containers.JOB}={folder}"
 
         def remove(engine: Engine) -> None:
             for name in engine.list_volumes(label):
                 engine.remove_volume(name)
 
-        try:
-            await self._images.call(remove)
-        except EngineError as error:
-            log.warning("cannot remove the volumes of a deleted job", job=folder, reason=str(error))
+        await self._images.call(remove)
 
     def _folder(self, name: str) -> Lock:
         """The lock for creating and removing a job's folder."""
         return self._folders.setdefault(name, Lock())
 
-    def _watch(self, instance: JobInstance) -> None:
+    def _watch(self, instance: JobInstance, failures: tuple[float, ...] = ()) -> None:
+        """Start the task that watches an instance. `failures` are the times at which earlier ones failed."""
         assert self._tasks is not None, "call open() first"
-        self._tasks.start_soon(log_and_contain, self._run, instance)
+        instance.watched = True
+        recover = partial(self._watch_again, instance, failures)
+        self._tasks.start_soon(partial(supervised, self._run, instance, recover=recover))
+
+    async def _watch_again(self, instance: JobInstance, failures: tuple[float, ...], problem: str) -> None:
+        """Re-adopt an instance whose task has failed, and repeat the report that may have been lost with it."""
+        now = boottime()
+        recent = (*(at for at in failures if now - at < READOPTION_WINDOW_SECONDS), now)
+        if len(recent) > MAX_READOPTIONS:
+            raise TaskFailed(f"cannot watch instance {instance.facts.id}", problem)
+        await sleep(READOPT_DELAY_SECONDS)
+        await instance.change(handover=instance.handover.progress.ready)
+        self._watch(instance, recent)
 
     async def _run(self, instance: JobInstance) -> None:
         """Watch an instance to its end, and then forget its secrets."""
@@ -436,14 +529,11 @@ class Supervisor:
         """Remove ended instances of a restarted job, except the latest and those whose end is not acknowledged."""
         ended = [
             instance
-            for instance in self.instances()
-            if instance.order.folder_name == order.folder_name
-            and instance.ended.is_set()
-            and instance.folder.end_acknowledged
+            for instance in self._table.in_directory(order.folder_name)
+            if instance.ended.is_set() and instance.folder.end_acknowledged
         ]
         for instance in sorted(ended, key=lambda instance: instance.facts.at)[:-1]:
-            self._by_id.pop(instance.order.instance, None)
-            await to_thread.run_sync(instance.folder.remove)
+            await self._remove(instance)
 
 
 async def _answer(work: Awaitable[Outcome | None]) -> Outcome:

@@ -11,7 +11,7 @@ from anyio import to_thread
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageAsk, Images
-from rmctl.agent.errors import CANCELLED, NOT_RUNNING, OTHER_FINGERPRINT, UNSUPPORTED, Refusal
+from rmctl.agent.errors import AGENT_FAULT, CANCELLED, NOT_RUNNING, OTHER_FINGERPRINT, UNSUPPORTED, Refusal
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
@@ -74,6 +74,15 @@ class Commands:
                 self._idle.set()
         return _result(command.effect_id, outcome)
 
+    async def recover(self, command: wire.Command, problem: str) -> wire.Result:
+        """After `execute` has failed: re-adopt the command's instance, and have the server send the command again."""
+        async with self._turns.setdefault(_subject(command), anyio.Lock()):
+            await self._supervisor.readopt(_subject(command), problem)
+        unrepeatable = command.WhichOneof("action") in ("exec", "read_output")
+        return _result(
+            command.effect_id, Rejected(AGENT_FAULT, problem) if unrepeatable else Deferred(problem, RETRY_SECONDS)
+        )
+
     async def _execute_once(self, command: wire.Command, is_connected: Callable[[], bool]) -> Outcome:
         known = self._journal.find(command.effect_id)
         if known is not None and known.fingerprint != command.fingerprint:
@@ -90,16 +99,18 @@ class Commands:
                 await to_thread.run_sync(
                     self._journal.record_command, command.effect_id, kind, command.fingerprint, subject
                 )
-            if kind in STARTS and not is_connected():
-                return Deferred("the connection closed before the start", RETRY_SECONDS)
-            outcome = await self._dispatch(command)
-            if not isinstance(outcome, Deferred):
-                await to_thread.run_sync(self._journal.record_result, command.effect_id, outcome)
         except OSError as error:
-            log.warning("cannot write the journal", error=str(error))
             if kind == "stop":  # the job may be what fills the disk, and a stop can be repeated without a record
                 await self._dispatch(command)
-            return Deferred("the agent's journal cannot be written", RETRY_SECONDS)
+            return _unrecorded(error)
+        if kind in STARTS and not is_connected():
+            return Deferred("the connection closed before the start", RETRY_SECONDS)
+        outcome = await self._dispatch(command)
+        if not isinstance(outcome, Deferred):
+            try:
+                await to_thread.run_sync(self._journal.record_result, command.effect_id, outcome)
+            except OSError as error:
+                return _unrecorded(error)
         return outcome
 
     async def _dispatch(self, command: wire.Command) -> Outcome:
@@ -123,8 +134,7 @@ class Commands:
                 return Applied()
             case "forget":
                 folder = command.forget.folder
-                await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
-                return Applied()
+                return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
             case other:
                 return _unsupported(other or "that was sent")
 
@@ -199,6 +209,11 @@ class Commands:
         except EngineError as error:
             return Deferred(str(error), RETRY_SECONDS)
         return Applied()
+
+
+def _unrecorded(error: OSError) -> Deferred:
+    log.warning("cannot write the journal", error=str(error))
+    return Deferred("the agent's journal cannot be written", RETRY_SECONDS)
 
 
 def _image_of(command: wire.Command) -> ImageAsk:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from weakref import WeakSet
+
 import anyio
 from anyio import to_thread
 
@@ -14,6 +16,7 @@ from rmctl.api.proto import agent_pb2 as wire
 CHECK_SECONDS = 1.0
 
 Mark = tuple[int, int, int]
+NO_OUTPUT: Mark = (0, 0, 0)
 
 
 class Tails:
@@ -25,6 +28,8 @@ class Tails:
         self._shipped: dict[str, Mark] = {}
         self._pending: dict[int, tuple[str, Mark]] = {}
         self._seq = 0
+        self._complete: WeakSet[JobInstance] = WeakSet()
+        """Ended instances with nothing left to send, whose files are no longer checked."""
 
     def rewind(self) -> None:
         """After a reconnect: send tails that were not acknowledged again."""
@@ -43,23 +48,28 @@ class Tails:
         """Send tails until the connection ends."""
         while True:
             for instance in self._supervisor.instances():
-                if instance.facts.alive or not instance.folder.output_acknowledged:
+                if instance in self._complete:
+                    continue
+                if instance.facts.alive or _has_unacknowledged_output(instance):
                     await self.ship(instance)
+                else:
+                    self._complete.add(instance)
             self._drop_removed()
             await anyio.sleep(CHECK_SECONDS)
 
     async def ship(self, instance: JobInstance) -> None:
         """Send the tail if it changed since it was last sent."""
         now = mark(instance.folder.path)
-        if now == self._shipped.get(instance.facts.id, (0, 0, 0)):
+        if now == self._shipped.get(instance.facts.id, NO_OUTPUT):
+            if not instance.facts.alive and (instance.facts.id, now) not in self._pending.values():
+                self._complete.add(instance)
             return
         tail = await to_thread.run_sync(_read_masked_tail, instance)
         self._seq += 1
         self._shipped[instance.facts.id] = now
         self._pending[self._seq] = (instance.facts.id, now)
         later = any(
-            other.order.job_uid == instance.order.job_uid and other.facts.attempt > instance.facts.attempt
-            for other in self._supervisor.instances()
+            other.facts.attempt > instance.facts.attempt for other in self._supervisor.instances_of(instance.order)
         )
         self._outbox.add_tail(
             wire.LogTail(
@@ -78,6 +88,10 @@ class Tails:
     def _drop_removed(self) -> None:
         known = {instance.facts.id for instance in self._supervisor.instances()}
         self._shipped = {instance_id: shipped for instance_id, shipped in self._shipped.items() if instance_id in known}
+
+
+def _has_unacknowledged_output(instance: JobInstance) -> bool:
+    return not instance.folder.output_acknowledged and mark(instance.folder.path) != NO_OUTPUT
 
 
 def _read_masked_tail(instance: JobInstance) -> Tail:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from asyncio import CancelledError, InvalidStateError, current_task
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
@@ -14,14 +15,16 @@ from anyio import to_thread
 from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.images import Images
-from rmctl.agent.errors import StreamLost, log_and_contain
+from rmctl.agent.errors import StreamLost
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import Tails
 from rmctl.agent.server.outbox import Outbox, instance_of
 from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
+from rmctl.agent.tasks import supervised
 from rmctl.api.proto import agent_pb2 as wire
 
 if TYPE_CHECKING:
@@ -35,6 +38,9 @@ WELCOME_SECONDS = 10.0
 MISSED_HEARTBEATS = 3
 TICKS = 5
 """Heartbeats of a fleet are sent at so many instants of each interval."""
+DIRECTORY_CHECK_SECONDS = 60.0
+"""How often the agent asks whether the jobs that have data on this node still exist."""
+DIRECTORIES_PER_HEARTBEAT = 200
 log = structlog.get_logger()
 
 
@@ -48,6 +54,7 @@ class Parts:
     tails: Tails
     commands: Commands
     images: Images
+    epoch: EpochFile
 
 
 class Session:
@@ -67,6 +74,8 @@ class Session:
         self._notice: tuple[int, wire.Notice] | None = None
         """The last notice, with the number of the next heartbeat, whose acknowledgement is also that of the notice."""
         self._over = False
+        self._unchecked: list[wire.JobFolder] = []
+        self._check_at = boottime() + DIRECTORY_CHECK_SECONDS
 
     async def run(self, stub: AgentsAsyncStub) -> None:
         """Serve the connection until it breaks, which raises StreamLost or an error of gRPC.
@@ -113,6 +122,7 @@ class Session:
                 self._heartbeats.send(seq, boottime())
                 removable = self._parts.images.removable
                 heartbeat = wire.Heartbeat(seq=seq, images=self._changed_images(), removable_images=removable)
+                heartbeat.kept.extend(self._directories_to_check())
                 await write(wire.Up(heartbeat=heartbeat))
             for message in self._parts.outbox.take():
                 await write(message)
@@ -129,6 +139,17 @@ class Session:
         self._reported_images = images
         return wire.Images(references=images)
 
+    def _directories_to_check(self) -> list[wire.JobFolder]:
+        """The next batch of job directories. Checking them makes up for a missed Forget or a failed removal."""
+        if not self._unchecked and boottime() >= self._check_at:
+            self._unchecked = list_job_directories(self._parts.supervisor)
+            self._check_at = boottime() + DIRECTORY_CHECK_SECONDS
+        batch, self._unchecked = (
+            self._unchecked[:DIRECTORIES_PER_HEARTBEAT],
+            self._unchecked[DIRECTORIES_PER_HEARTBEAT:],
+        )
+        return batch
+
     async def _detect_timeout(self) -> None:
         with anyio.move_on_after(WELCOME_SECONDS):
             await self._welcomed.wait()
@@ -143,18 +164,31 @@ class Session:
 
     async def _receive(self, down: wire.Down, tasks: TaskGroup) -> None:
         match down.WhichOneof("message"):
+            case "welcome" if down.welcome.HasField("restored"):
+                await self._follow_restore(down.welcome)
             case "welcome":
                 await self._resume(down.welcome)
-                tasks.start_soon(self._parts.tails.run)
+                tasks.start_soon(supervised, self._parts.tails.run)
                 orphans = self._parts.supervisor.orphans.intersection(down.welcome.superseded)
                 if orphans:
                     tasks.start_soon(self._stop_orphans, orphans)
             case "command":
-                self._work.start_soon(log_and_contain, self._execute, down.command)
+                recover = partial(self._recover, down.command)
+                self._work.start_soon(partial(supervised, self._execute, down.command, recover=recover))
             case "ack":
                 await self._receive_ack(down.ack)
 
+    async def _follow_restore(self, welcome: wire.Welcome) -> None:
+        try:
+            await self._parts.supervisor.follow_restore(welcome.restored.instances, welcome.restored.lost_jobs)
+        except OSError as error:
+            raise StreamLost(f"cannot follow the server's new epoch: {error}") from error
+        self._parts.epoch.announce(welcome.epoch)
+        raise StreamLost("the server's epoch is new to this agent, as after a restore; reporting all instances again")
+
     async def _resume(self, welcome: wire.Welcome) -> None:
+        if welcome.HasField("epoch"):
+            await to_thread.run_sync(self._parts.epoch.save, welcome.epoch)
         self._welcome = welcome
         self._acknowledge_heartbeat(0)
         self._joined(welcome)
@@ -163,11 +197,13 @@ class Session:
         self._parts.outbox.rewind(welcome.report_seq)
         for instance in set(welcome.superseded) - self._parts.supervisor.orphans:
             log.info("stopping an instance: a newer one has replaced it", instance=instance)
-            self._work.start_soon(log_and_contain, self._parts.supervisor.supersede, instance)
-        for folder in welcome.gone:
-            forget = self._parts.supervisor.forget
-            self._work.start_soon(log_and_contain, forget, folder.project, folder.job, folder.job_uid)
+            self._work.start_soon(supervised, self._parts.supervisor.supersede, instance)
+        self._forget(welcome.gone)
         self._welcomed.set()
+
+    def _forget(self, gone: Iterable[wire.JobFolder]) -> None:
+        for folder in gone:
+            self._work.start_soon(supervised, self._parts.supervisor.forget, folder.project, folder.job, folder.job_uid)
 
     async def _stop_orphans(self, instances: frozenset[str]) -> None:
         """Stop instances whose folder was lost. The next Hello reports their end, since it does not list them."""
@@ -175,7 +211,12 @@ class Session:
         raise StreamLost("the instances without a folder have stopped, which the next connection reports")
 
     async def _execute(self, command: wire.Command) -> None:
-        result = await self._parts.commands.execute(command, lambda: not self._over)
+        self._respond(await self._parts.commands.execute(command, lambda: not self._over))
+
+    async def _recover(self, command: wire.Command, problem: str) -> None:
+        self._respond(await self._parts.commands.recover(command, problem))
+
+    def _respond(self, result: wire.Result) -> None:
         if not self._over:
             self._parts.outbox.add_result(result)
 
@@ -190,6 +231,7 @@ class Session:
             self._parts.images.remove(ack.unneeded_images)
         if ack.log_tail:
             self._parts.tails.acknowledge(ack.log_tail)
+        self._forget(ack.gone)
 
     def _acknowledge_heartbeat(self, seq: int) -> None:
         sent = self._heartbeats.acknowledge(seq, boottime())
@@ -208,6 +250,11 @@ class Session:
         for facts in map(instance_of, bodies):
             if not facts.alive:
                 self._parts.supervisor.acknowledge_end(facts.id)
+
+
+def list_job_directories(supervisor: Supervisor) -> list[wire.JobFolder]:
+    found = supervisor.list_job_directories()
+    return [wire.JobFolder(project=project, job=job, job_uid=uid) for project, job, uid in found]
 
 
 def until_heartbeat(interval: float, now: float) -> float:

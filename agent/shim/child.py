@@ -13,12 +13,13 @@ import time
 from typing import Any
 
 from rmctl.agent.shim import cgroups
-from rmctl.agent.shim.files import replace_json
+from rmctl.agent.shim.files import memory_file, replace_json
 from rmctl.agent.shim.processes import boottime, marker, members, signal_each, start_time
 
 PR_SET_PDEATHSIG = 1
-DEFAULTS = (signal.SIGTERM, signal.SIGCHLD, signal.SIGINT, signal.SIGHUP, signal.SIGPIPE, signal.SIGXFSZ)
 FAILED_TO_RUN = 127
+SHIM_FAULT = 0
+"""Takes the place of an errno if the shim has failed, rather than the job's program."""
 
 
 class Child:
@@ -67,26 +68,37 @@ class Child:
     def _become(self, gate: int, failure: int) -> None:
         """In the child: execute the job, or report the error. Never returns."""
         try:
-            os.setsid()
-            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-            for number in DEFAULTS:
-                signal.signal(number, signal.SIG_DFL)
-            os.umask(self._order["umask"])
-            os.fchdir(self._order["cwd"])
-            if self._order["group"]:
-                cgroups.enter(self._order["group"])
-            os.dup2(input_of(self._order), 0)
-            os.dup2(self._output_end, 1)
-            os.dup2(self._output_end, 2)
+            self._set_up()
             if os.read(gate, 1) == b"g":  # otherwise the shim died before it had recorded the job
-                command = self._order["command"]
-                os.execvpe(command[0], command, self._order["env"])  # noqa: S606
-        except OSError as error:
-            os.write(failure, f"{error.errno} {error.strerror}".encode())
-        except ValueError as error:
-            os.write(failure, f"{errno.EINVAL} {error}".encode())
+                os.write(failure, self._execute().encode())
+        except Exception as error:  # noqa: BLE001 - reported to the agent
+            os.write(failure, f"{SHIM_FAULT} {type(error).__name__}: {error}".encode(errors="replace"))
         finally:
             os._exit(FAILED_TO_RUN)
+
+    def _set_up(self) -> None:
+        os.setsid()
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        os.umask(self._order["umask"])
+        if self._order["group"]:
+            cgroups.enter(self._order["group"])
+        os.dup2(input_of(self._order), 0)
+        os.dup2(self._output_end, 1)
+        os.dup2(self._output_end, 2)
+
+    def _execute(self) -> str:
+        """Returns errno and message if the job's program cannot be run."""
+        command = self._order["command"]
+        try:
+            os.fchdir(self._order["cwd"])
+            os.execvpe(command[0], command, self._order["env"])  # noqa: S606
+        except OSError as error:
+            return f"{error.errno} {error.strerror}"
+        except ValueError as error:
+            return f"{errno.EINVAL} {error}"
 
     def stop(self, reason: str, grace: float) -> None:
         """Send SIGTERM now, and SIGKILL after `grace` seconds, which another call can shorten."""
@@ -122,13 +134,7 @@ class Child:
 
 def input_of(order: dict[str, Any]) -> int:
     """A descriptor of the text that the job reads, which is never written to disk; else of /dev/null."""
-    if not order["input"]:
-        return os.open("/dev/null", os.O_RDONLY)
-    handle = os.memfd_create("input")
-    with os.fdopen(os.dup(handle), "wb") as file:
-        file.write(order["input"].encode())
-    os.lseek(handle, 0, os.SEEK_SET)
-    return handle
+    return memory_file(order["input"].encode()) if order["input"] else os.open("/dev/null", os.O_RDONLY)
 
 
 def signal_group(group: int, number: int) -> None:

@@ -7,6 +7,7 @@ Uses only the standard library, as everything that the shim imports.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import struct
@@ -16,6 +17,7 @@ PRIVATE_FILE = 0o600
 PRIVATE_FOLDER = 0o700
 FENCE = struct.Struct("<dd")
 RESERVED_BYTES = 4096
+MFD_CLOEXEC = 1
 
 
 def replace(path: str | os.PathLike[str], data: bytes) -> None:
@@ -61,6 +63,25 @@ def read_json(path: str | os.PathLike[str]) -> dict[str, Any] | None:
     except (OSError, ValueError):
         return None
     return value if isinstance(value, dict) else None
+
+
+def memory_file(data: bytes) -> int:
+    """A descriptor of an unnamed file in memory, positioned at the start of `data`. Raises OSError.
+
+    Some builds of Python lack `os.memfd_create`, and glibc has had the function only since 2.27.
+    """
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    handle: int = -1 if create is None else create(b"rmctl", MFD_CLOEXEC)
+    if handle < 0:
+        handle = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, PRIVATE_FILE)  # noqa: S108 - no name
+    try:
+        with open(handle, "wb", closefd=False) as file:
+            file.write(data)
+        os.lseek(handle, 0, os.SEEK_SET)
+    except OSError:
+        os.close(handle)
+        raise
+    return handle
 
 
 def write_fence(path: str | os.PathLike[str], deadline: float) -> None:

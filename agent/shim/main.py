@@ -1,6 +1,7 @@
 """The shim, the parent process of one job, which outlives the agent, stores the job's output and records its exit.
 
-agent/jobs/launch.py starts it with the order as JSON on standard input. It uses only the standard library. The
+agent/jobs/launch.py starts it with the order as JSON on standard input. That is a file in memory, and stays open: the
+next agent reads the job's environment and secrets from it. The shim uses only the standard library. The
 descriptor `order["lock"]` is an flock that it holds while it runs, `order["cwd"]` the open working folder. Files:
 
     shim.json   this process: pid, start time, boot id           before the job is forked
@@ -41,7 +42,7 @@ def main(folder: str) -> int:
     try:
         order = json.loads(sys.stdin.buffer.read())
     except ValueError:
-        return 1  # the agent died while it wrote the order
+        return 1  # an older agent, which uses a pipe, died while it wrote the order
     for handle in (order["lock"], order["cwd"]):
         fcntl.fcntl(handle, fcntl.F_SETFD, fcntl.FD_CLOEXEC)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

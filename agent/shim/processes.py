@@ -107,6 +107,10 @@ def stopped_in_background(count: int) -> str:
     return f"it left {count} process{'es' * (count != 1)} in the background, which rmctl stopped"
 
 
+def shim_failed(error: str) -> str:
+    return f"internal error in rmctl's shim: {error}"
+
+
 def never_ready(grace_seconds: float, detail: str) -> str:
     return f"not ready within {grace_seconds:g} s" + (f": {detail}" if detail else "")
 

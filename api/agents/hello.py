@@ -20,6 +20,7 @@ from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.capacity.ledger import JobClaim
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance.epochs import Epoch
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
 REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX)
@@ -29,6 +30,11 @@ UNCHANGED_SECONDS = 5.0
 ADDRESS_KEPT = (
     "the agent reports the address {}, but the node joined with {} and keeps it; "
     "to change the address, join the machine as a new node: rmctl node join OTHER-NAME"
+)
+STALE_DATABASE = (
+    "this server's database (epoch {ours}) was replaced by a restore (epoch {theirs}), which node {node} has followed; "
+    "its jobs would run twice. Stop this server. To go back to this database instead, back it up and restore it, "
+    'or delete the file "epoch" in the agent\'s data directory'
 )
 
 
@@ -50,16 +56,43 @@ class Welcomed:
     """The longest interval between heartbeats that the node's pool allows."""
 
 
+@dataclass(frozen=True)
+class StaleDatabase:
+    """The agent has seen a newer epoch, so this server must not give it commands."""
+
+    text: str
+
+
+@dataclass(frozen=True)
+class Restored:
+    """The database may have been restored since the agent's last connection, so the agent must send another Hello.
+
+    It has to list `instances` even if they have exited: the backup does not know that. `lost_jobs` are the uids of jobs
+    with data on the node that the backup lacks.
+    """
+
+    instances: tuple[str, ...]
+    lost_jobs: tuple[str, ...]
+
+
+Greeting = Welcomed | NotKnown | NotAllowed | StaleDatabase | Restored
+
+
 def accept_hello(
-    tx: Tx, hello: Hello, spare_credential: str, machine_token: Callable[[str], str] | None = None
-) -> Welcomed | NotKnown | NotAllowed:
+    tx: Tx, hello: Hello, epoch: Epoch, spare_credential: str, machine_token: Callable[[str], str] | None = None
+) -> Greeting:
     identity = identify(tx, hello, spare_credential, machine_token)
     if not isinstance(identity, Identified):
         return identity
+    before = nodes.facts(tx, hello.node)
+    if hello.epoch is not None and epoch.precedes(hello.epoch):
+        return StaleDatabase(STALE_DATABASE.format(ours=epoch.number, theirs=hello.epoch.number, node=hello.node))
+    rejoined = identity.joined and before is not None  # only this Hello can replace its address and capacity
+    if hello.epoch not in (None, epoch) and hello.kept and not rejoined:
+        return _announce_restore(tx, hello)
     streams.take(tx, hello.node, hello.boot_id, hello.uptime)
     node: Resource[NodeSpec, NodeStatus] = resources.get(tx, Ref("node", hello.node))
     _replace_reported_labels(tx, node, hello.inventory)
-    before = nodes.facts(tx, hello.node)
     pool = resources.find(tx, Ref("pool", node.spec.pool))
     limits = pool.spec.disconnect if isinstance(pool, Pool) else Disconnect()
     _store_facts(tx, hello, None if identity.joined else before, limits)
@@ -80,6 +113,21 @@ def accept_hello(
         kept_jobs=kept_jobs,
         heartbeat_seconds=limits.beat_seconds,
     )
+
+
+def _announce_restore(tx: Tx, hello: Hello) -> Restored:
+    claims = ledger.list_job_claims(tx, hello.node)
+    running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
+    _, lost = _sort_folders(tx, hello.kept, claims)
+    return Restored(
+        instances=tuple(sorted(running | {claim.instance for claim in claims if claim.instance})),
+        lost_jobs=tuple(folder.uid for folder in lost if folder.uid),
+    )
+
+
+def find_stale_folders(tx: Tx, folders: Iterable[JobFolder]) -> tuple[JobFolder, ...]:
+    """The folders whose job was deleted; none while effects are held."""
+    return () if pauses.find_hold(tx) is not None else _sort_folders(tx, folders, ())[1]
 
 
 def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inventory: Inventory) -> None:

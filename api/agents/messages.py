@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
@@ -35,6 +36,7 @@ from rmctl.resources.labels import pair_problem
 from rmctl.resources.names import capability_problem, label_problem
 from rmctl.resources.records.agent_report import Instance, Inventory, LogTail
 from rmctl.resources.records.effect import NO_PROGRAM, Answer, Applied, Deferred, Rejected
+from rmctl.store.maintenance.epochs import Epoch
 
 MAX_TAIL_BYTES = 64 * 1024
 MAX_INSTANCES = 10_000
@@ -76,6 +78,8 @@ class Hello:
     """Ids of instances that run on the machine without a folder of this agent; some may belong to other nodes."""
     uptime: float = 0.0
     """Seconds since the machine booted; 0 from an older agent."""
+    epoch: Epoch | None = None
+    """The last one that the agent has seen; its store id is empty if there was none. None from an older agent."""
 
 
 def parse_message(data: bytes) -> wire.Up:
@@ -118,12 +122,21 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             join_token=message.join_token,
             pool=message.pool,
             report_seq=message.report_seq,
-            kept=tuple(JobFolder(kept.project, kept.job, kept.job_uid) for kept in message.kept[:MAX_INSTANCES]),
+            kept=folders_from_wire(message.kept),
             orphans=frozenset(message.orphans[:MAX_INSTANCES]),
             uptime=message.uptime_ms / 1000,
+            epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,
         )
     except ValueError as error:
         raise Malformed(f"hello.{error}") from error
+
+
+def folders_from_wire(folders: Sequence[wire.JobFolder]) -> tuple[JobFolder, ...]:
+    return tuple(JobFolder(folder.project, folder.job, folder.job_uid) for folder in folders[:MAX_INSTANCES])
+
+
+def folders_to_wire(folders: Iterable[JobFolder]) -> list[wire.JobFolder]:
+    return [wire.JobFolder(project=folder.project, job=folder.job, job_uid=folder.uid) for folder in folders]
 
 
 def parse_report(message: wire.Report, node: str, now: float) -> tuple[int, Instance]:

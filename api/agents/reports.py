@@ -10,9 +10,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from rmctl.api.agents.hello import Welcomed, accept_hello, warn
+from rmctl.api.agents.hello import Greeting, Welcomed, accept_hello, find_stale_folders, warn
 from rmctl.api.agents.instances import put_newer, standing
-from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import Hello, JobFolder, stop_stray
 from rmctl.api.agents.report_batch import Answer, Report
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -26,11 +25,11 @@ from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, nodes, pauses, queue, resources
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import epochs
 from rmctl.store.moving import interruptions
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.store import Store, notes_of
 
-Greeting = Welcomed | NotKnown | NotAllowed
 NAMED_IMAGES = 5
 """An event names at most so many images."""
 QUIET = frozenset({"silent", "lost"})
@@ -64,6 +63,7 @@ class AgentFacts:
         self._strays: dict[str, tuple[Instance, ...]] = {}
         store.subscribe(self._committed)
         with store.read() as tx:
+            self.epoch = epochs.get(tx)
             for node in resources.list_all(tx, "node"):
                 self._track_quiet(node)
 
@@ -88,7 +88,7 @@ class AgentFacts:
         return answer
 
     def _accept(self, tx: Tx, hello: Hello) -> tuple[Greeting, float]:
-        return accept_hello(tx, hello, secrets.token_urlsafe(32), self._machine_token), tx.now
+        return accept_hello(tx, hello, self.epoch, secrets.token_urlsafe(32), self._machine_token), tx.now
 
     def strays(self) -> tuple[Instance, ...]:
         """Instances that no job wants, and that keep running only because effects are held."""
@@ -149,6 +149,14 @@ class AgentFacts:
                 named = (job.spec.image, *job.spec.images)
                 needed |= {short_reference(image) for image in named if image} | {job.status.image_digest}
         return tuple(one for one in references if not needed & {one, digest_of(one) or one})
+
+    def find_stale_folders(self, folders: Sequence[JobFolder]) -> tuple[JobFolder, ...]:
+        """Those whose job was deleted."""
+        with self._store.read() as tx:
+            stale = find_stale_folders(tx, folders)
+        for folder in stale:  # a report that arrived after the deletion has added it again
+            self._job_folders.remove(folder.uid)
+        return stale
 
     def hurry(self, node: str) -> None:
         """Make effects due now that wait for this node, or whose outcome on it is unknown. Raises StreamMoved."""

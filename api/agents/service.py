@@ -20,13 +20,15 @@ import structlog
 from anyio import to_thread
 from grpc import aio
 
-from rmctl.api.agents.hello import Welcomed
+from rmctl.api.agents.hello import Greeting, Restored, StaleDatabase, Welcomed
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import (
     Hello,
     JobFolder,
     Malformed,
     command_to_wire,
+    folders_from_wire,
+    folders_to_wire,
     hello_of,
     parse_log_tail,
     parse_message,
@@ -36,7 +38,7 @@ from rmctl.api.agents.messages import (
 )
 from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.report_batch import Report, ReportBatch
-from rmctl.api.agents.reports import AgentFacts, Greeting
+from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.agents.shared_writes import SharedWrites
 from rmctl.api.listeners import AddressRefused, listener
 from rmctl.api.proto import agent_pb2 as wire
@@ -203,6 +205,9 @@ class AgentService:
         async with lock:
             resyncs = self._resyncs
             welcome = await self._welcome(hello)
+            if welcome.HasField("restored"):
+                await stream.write(wire.Down(welcome=welcome))
+                return
             self._connections.register(hello.node, stream)
         log.info("node connected", node=hello.node, instances=len(hello.instances))
         failures: list[BaseException] = []
@@ -242,11 +247,17 @@ class AgentService:
         raise StreamEnded(grpc.StatusCode.DEADLINE_EXCEEDED, f"no hello within {HELLO_SECONDS:g} s")
 
     async def _welcome(self, hello: Hello) -> wire.Welcome:
+        epoch = wire.Epoch(store_id=self._facts.epoch.store_id, number=self._facts.epoch.number)
         match await self._hellos.store(hello):
             case NotKnown(text=text):
                 raise StreamEnded(grpc.StatusCode.UNAUTHENTICATED, text)
             case NotAllowed(text=text):
                 raise StreamEnded(grpc.StatusCode.PERMISSION_DENIED, text)
+            case StaleDatabase(text=text):
+                log.error("refusing a node", node=hello.node, reason=text)
+                raise StreamEnded(grpc.StatusCode.FAILED_PRECONDITION, text)
+            case Restored(instances=instances, lost_jobs=lost_jobs):
+                return wire.Welcome(epoch=epoch, restored=wire.Restored(instances=instances, lost_jobs=lost_jobs))
             case Welcomed() as welcomed:
                 return wire.Welcome(
                     credential=welcomed.credential,
@@ -254,10 +265,8 @@ class AgentService:
                     fence_seconds=welcomed.fence_seconds,
                     superseded=welcomed.superseded,
                     report_seq=hello.report_seq,
-                    gone=[
-                        wire.JobFolder(project=folder.project, job=folder.job, job_uid=folder.uid)
-                        for folder in welcomed.stale_folders
-                    ],
+                    gone=folders_to_wire(welcomed.stale_folders),
+                    epoch=epoch,
                 )
 
     async def _receive(self, requests: Requests, node: str, stream: _Stream) -> None:
@@ -294,8 +303,12 @@ class AgentService:
                     unneeded = await self._write(
                         self._facts.find_unneeded_images, images_from_wire(up.heartbeat.removable_images)
                     )
+                ack = wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)
+                if up.heartbeat.kept:
+                    stale = await self._write(self._facts.find_stale_folders, folders_from_wire(up.heartbeat.kept))
+                    ack.gone.extend(folders_to_wire(stale))
                 await self._heartbeats.store(node)
-                await stream.write(wire.Down(ack=wire.Ack(heartbeat=up.heartbeat.seq, unneeded_images=unneeded)))
+                await stream.write(wire.Down(ack=ack))
             case "report":
                 seq, instance = parse_report(up.report, node, self._now())
                 await stream.may_report()

@@ -142,6 +142,7 @@ class Hello(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     ORPHANS_FIELD_NUMBER: _builtins.int
     UPTIME_MS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     credential: _builtins.str
     """The node's own secret. Together with a join token it is the one to register: the agent creates and keeps it before it
@@ -163,13 +164,17 @@ class Hello(_message.Message):
 
     @_builtins.property
     def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
-        """Folders of jobs that have no running instance here."""
+        """The jobs that have a directory or volumes here. Older agents leave out those with a running instance."""
 
     @_builtins.property
     def orphans(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of instances that run on this machine and are not in the agent's folder: another agent owns them, or the folder
         was lost. The server names those of this node in `superseded`, and counts them as running until a later Hello.
         """
+
+    @_builtins.property
+    def epoch(self) -> Global___Epoch:
+        """The epoch of the last Welcome that had one; empty if there was none. Older agents do not set it."""
 
     def __init__(
         self,
@@ -186,14 +191,41 @@ class Hello(_message.Message):
         kept: _abc.Iterable[Global___JobFolder] | None = ...,
         orphans: _abc.Iterable[_builtins.str] | None = ...,
         uptime_ms: _builtins.int = ...,
+        epoch: Global___Epoch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["inventory", b"inventory"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "inventory", b"inventory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_version", b"agent_version", "boot_id", b"boot_id", "credential", b"credential", "epoch", b"epoch", "instances", b"instances", "inventory", b"inventory", "join_token", b"join_token", "kept", b"kept", "node", b"node", "orphans", b"orphans", "pool", b"pool", "report_seq", b"report_seq", "uptime_ms", b"uptime_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Hello: _TypeAlias = Hello  # noqa: Y015
+
+@_typing.final
+class Epoch(_message.Message):
+    """Tells a restored database from the one that it has replaced."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STORE_ID_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    store_id: _builtins.str
+    """The id of the database, which a restore retains. The epochs of different databases are not compared."""
+    number: _builtins.int
+    """0 at first; each restore raises it."""
+    def __init__(
+        self,
+        *,
+        store_id: _builtins.str = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "store_id", b"store_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Epoch: _TypeAlias = Epoch  # noqa: Y015
 
 @_typing.final
 class JobFolder(_message.Message):
@@ -578,6 +610,7 @@ class Heartbeat(_message.Message):
     SEQ_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
     REMOVABLE_IMAGES_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     @_builtins.property
     def images(self) -> Global___Images:
@@ -587,16 +620,21 @@ class Heartbeat(_message.Message):
     def removable_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Images that the agent would remove, since its disk is filling up: the Ack says which of them nothing needs."""
 
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
+        """Some of the jobs that have data here, as in Hello: the Ack says which of them were deleted."""
+
     def __init__(
         self,
         *,
         seq: _builtins.int = ...,
         images: Global___Images | None = ...,
         removable_images: _abc.Iterable[_builtins.str] | None = ...,
+        kept: _abc.Iterable[Global___JobFolder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "removable_images", b"removable_images", "seq", b"seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "kept", b"kept", "removable_images", b"removable_images", "seq", b"seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -911,6 +949,8 @@ class Welcome(_message.Message):
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     REPORT_SEQ_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    RESTORED_FIELD_NUMBER: _builtins.int
     credential: _builtins.str
     """Set if the Hello had a join token and no credential."""
     heartbeat_seconds: _builtins.float
@@ -926,6 +966,14 @@ class Welcome(_message.Message):
     def gone(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
         """The kept folders whose job was deleted; the agent removes them."""
 
+    @_builtins.property
+    def epoch(self) -> Global___Epoch: ...
+    @_builtins.property
+    def restored(self) -> Global___Restored:
+        """Set if the Hello had another epoch and kept jobs. Then only `epoch` is set too, the Hello's instances were not
+        stored, and the stream ends. The agent connects again with the new epoch.
+        """
+
     def __init__(
         self,
         *,
@@ -935,14 +983,44 @@ class Welcome(_message.Message):
         superseded: _abc.Iterable[_builtins.str] | None = ...,
         report_seq: _builtins.int = ...,
         gone: _abc.Iterable[Global___JobFolder] | None = ...,
+        epoch: Global___Epoch | None = ...,
+        restored: Global___Restored | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "restored", b"restored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "fence_seconds", b"fence_seconds", "gone", b"gone", "heartbeat_seconds", b"heartbeat_seconds", "report_seq", b"report_seq", "superseded", b"superseded"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "epoch", b"epoch", "fence_seconds", b"fence_seconds", "gone", b"gone", "heartbeat_seconds", b"heartbeat_seconds", "report_seq", b"report_seq", "restored", b"restored", "superseded", b"superseded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Welcome: _TypeAlias = Welcome  # noqa: Y015
+
+@_typing.final
+class Restored(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    LOST_JOBS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the instances that the backup has on this node. The next Hello lists them even if their exit was acknowledged."""
+
+    @_builtins.property
+    def lost_jobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Uids of the kept jobs that the backup does not have. The next job of the same name takes over their data."""
+
+    def __init__(
+        self,
+        *,
+        instances: _abc.Iterable[_builtins.str] | None = ...,
+        lost_jobs: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "lost_jobs", b"lost_jobs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restored: _TypeAlias = Restored  # noqa: Y015
 
 @_typing.final
 class Command(_message.Message):
@@ -1696,6 +1774,7 @@ class Ack(_message.Message):
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     LOG_TAIL_FIELD_NUMBER: _builtins.int
     UNNEEDED_IMAGES_FIELD_NUMBER: _builtins.int
+    GONE_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     """Every report up to this number is stored."""
     heartbeat: _builtins.int
@@ -1706,6 +1785,10 @@ class Ack(_message.Message):
     def unneeded_images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Of the images that the agent would remove, those that no job, template or spare pool names."""
 
+    @_builtins.property
+    def gone(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
+        """Of the heartbeat's kept jobs, those that were deleted; the agent removes their data."""
+
     def __init__(
         self,
         *,
@@ -1713,10 +1796,11 @@ class Ack(_message.Message):
         heartbeat: _builtins.int = ...,
         log_tail: _builtins.int = ...,
         unneeded_images: _abc.Iterable[_builtins.str] | None = ...,
+        gone: _abc.Iterable[Global___JobFolder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat", "log_tail", b"log_tail", "seq", b"seq", "unneeded_images", b"unneeded_images"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "heartbeat", b"heartbeat", "log_tail", b"log_tail", "seq", b"seq", "unneeded_images", b"unneeded_images"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

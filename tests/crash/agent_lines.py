@@ -36,8 +36,8 @@ class StartLines:
         code = frame.f_code
         if not code.co_filename.startswith(AGENT):
             return None
-        if code.co_filename == COMMANDS and code.co_name in ("_once", "_result"):
-            self._counting = code.co_name == "_once"
+        if code.co_filename == COMMANDS and code.co_name in ("_execute_once", "_result"):
+            self._counting = code.co_name == "_execute_once"
         return self._line
 
     def _line(self, _frame: FrameType, event: str, _argument: Any) -> Any:

@@ -18,13 +18,13 @@ COUNTED = ["sh", "-c", "echo $$ >> starts; exec sleep 1000"]
 BEFORE_THE_SHIM = """
 import os
 from rmctl.agent.jobs import launch
-launch._spawn = lambda folder, keep: os.kill(os.getpid(), 9)
+launch._spawn = lambda *_: os.kill(os.getpid(), 9)
 """
 AFTER_THE_SHIM = """
 import os
 from rmctl.agent.jobs import launch
 spawn = launch._spawn
-launch._spawn = lambda folder, keep: (spawn(folder, keep), os.kill(os.getpid(), 9))
+launch._spawn = lambda *given: (spawn(*given), os.kill(os.getpid(), 9))
 """
 AFTER_THE_ORDER = """
 import os

@@ -91,3 +91,11 @@ def test_a_file_that_cannot_be_read_counts_as_missing(tmp_path: Path, content: b
     facts = seen(folder)
     assert facts is not None
     assert facts.reason == "its shim was killed"
+
+
+def test_a_shim_that_crashed_is_not_reported_as_a_killed_job(tmp_path: Path):
+    folder = a_folder(tmp_path, shim=SHIM, job=JOB)
+    (folder.path / "shim.err").write_text("Traceback (most recent call last):\n  …\nKeyError: 'x'\n")
+    facts = seen(folder)
+    assert facts is not None
+    assert (facts.code, facts.signal, facts.reason) == (None, None, "internal error in rmctl's shim: KeyError: 'x'")

@@ -8,7 +8,6 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from rmctl.agent.errors import log_and_contain
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
@@ -64,10 +63,3 @@ async def test_an_exit_that_cannot_be_written_is_reported_at_once_and_written_la
     end = folder.exit()
     assert end is not None
     assert [(one.state, one.reason, one.at) for one in reported] == [("exited", "its shim was killed", end.at)]
-
-
-async def test_a_fault_of_one_part_stays_in_it() -> None:
-    async def faulty(words: str) -> None:
-        raise RuntimeError(words)
-
-    await log_and_contain(faulty, "no")

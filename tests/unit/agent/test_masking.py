@@ -73,6 +73,6 @@ def test_what_is_written_down_tells_no_value(tmp_path: Path) -> None:
     remember(folder, {"TOKEN": "sesame-open", "PIN": "12"}, key)
     written = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"sesame" not in written
-    assert restore(folder, None, key).apply(b"sesame-open") == MASK
-    assert restore(folder, None, b"another key" * 3).apply(b"sesame-open") == b"sesame-open"
-    assert restore(tmp_path, None, key) is NOTHING
+    assert restore(folder, key).apply(b"sesame-open") == MASK
+    assert restore(folder, b"another key" * 3).apply(b"sesame-open") == b"sesame-open"
+    assert restore(tmp_path, key) is NOTHING

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import resource
 import socket
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
@@ -11,7 +13,7 @@ from threading import Thread
 import anyio
 import pytest
 
-from rmctl.agent.jobs.probes import ProbeTarget, run_probe
+from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
 from rmctl.agent.order import Probe
 from tests.support.agent_world import gone
 
@@ -51,3 +53,20 @@ async def test_a_page_is_found_at_an_address_of_either_family(
         Thread(target=pages.handle_request, daemon=True).start()
         target = ProbeTarget(tmp_path, {}, address, pages.server_address[1])
         assert await run_probe(Probe(http="/"), target) is None
+
+
+@pytest.mark.parametrize("probe", [Probe(exec=("true",)), Probe(tcp=1), Probe(http="/")], ids=["exec", "tcp", "http"])
+async def test_a_probe_is_inconclusive_if_the_agent_is_out_of_descriptors(tmp_path: Path, probe: Probe) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        port = closed.getsockname()[1]
+        probe = replace(probe, tcp=port) if probe.tcp else probe
+        target = ProbeTarget(tmp_path, {"PATH": os.defpath}, "127.0.0.1", port)
+        assert not isinstance(await run_probe(probe, target), Inconclusive)
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            result = await run_probe(probe, target)
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert result == Inconclusive("the agent cannot run the probe: Too many open files")

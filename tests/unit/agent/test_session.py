@@ -16,6 +16,7 @@ from rmctl.agent.errors import StreamLost
 from rmctl.agent.jobs.admission import NodeResources
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.epoch import EpochFile
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import Tails
 from rmctl.agent.server.outbox import Outbox
@@ -71,7 +72,15 @@ def parts(tmp_path: Path) -> Parts:
     images = Held("none")
     supervisor = Supervisor(tmp_path, "node-a", "127.0.0.1", NodeResources(4000, 4, 1024), outbox.report, images)
     tails = Tails(supervisor, outbox)
-    return Parts(journal, outbox, supervisor, tails, Commands(journal, supervisor, tails, images), images)
+    return Parts(
+        journal,
+        outbox,
+        supervisor,
+        tails,
+        Commands(journal, supervisor, tails, images),
+        images,
+        EpochFile(tmp_path / "epoch"),
+    )
 
 
 async def talk(parts: Parts, serve: Serve) -> str:

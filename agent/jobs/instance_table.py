@@ -1,0 +1,54 @@
+"""The instances that the agent knows, by id and by job directory."""
+
+from __future__ import annotations
+
+from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.order import Order
+
+
+class InstanceTable:
+    """Only the event loop changes it.
+
+    A job's directory and volumes are named after the job, and a name can be reused. The instances, of which the latest
+    stays until its job's data is removed, record which job that data belongs to.
+    """
+
+    def __init__(self) -> None:
+        self._by_id: dict[str, JobInstance] = {}
+        self._by_directory: dict[str, dict[str, JobInstance]] = {}
+
+    def add(self, instance: JobInstance) -> None:
+        self._by_id[instance.order.instance] = instance
+        self._by_directory.setdefault(instance.order.folder_name, {})[instance.order.instance] = instance
+
+    def remove(self, instance: JobInstance) -> None:
+        """Does nothing if it was already removed."""
+        order = instance.order
+        if self._by_id.get(order.instance) is instance:
+            del self._by_id[order.instance], self._by_directory[order.folder_name][order.instance]
+            if not self._by_directory[order.folder_name]:
+                del self._by_directory[order.folder_name]
+
+    def find(self, instance_id: str) -> JobInstance | None:
+        return self._by_id.get(instance_id)
+
+    def list_all(self) -> tuple[JobInstance, ...]:
+        return tuple(self._by_id.values())
+
+    def list_directories(self) -> tuple[str, ...]:
+        return tuple(self._by_directory)
+
+    def in_directory(self, name: str) -> tuple[JobInstance, ...]:
+        return tuple(self._by_directory.get(name, {}).values())
+
+    def owners(self, name: str) -> set[str]:
+        """The uids of the jobs that own data in a directory."""
+        return {instance.owner for instance in self.in_directory(name)} - {""}
+
+    def predecessors(self, order: Order) -> set[str]:
+        """The uids of deleted jobs whose data the order's job would inherit.
+
+        Empty once the job has run here, since the data is then its own.
+        """
+        has_run = any(instance.order.job_uid == order.job_uid for instance in self.in_directory(order.folder_name))
+        return set() if has_run else self.owners(order.folder_name)

@@ -1,0 +1,74 @@
+"""Recovers the environment and the secrets of an adopted instance, which are never written to disk."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from rmctl.agent.jobs import masking
+from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.masking import Mask
+from rmctl.agent.shim.files import read_json
+from rmctl.agent.shim.processes import lives, marker, members
+from rmctl.resources.canonical_json import Document
+
+
+@dataclass(frozen=True)
+class LaunchContext:
+    """The environment for an instance's probes and `exec`, and the mask for its output.
+
+    `missing` names the secret variables that could not be recovered.
+    """
+
+    env: Mapping[str, str] = field(repr=False)
+    mask: Mask
+    missing: tuple[str, ...] = ()
+
+
+def recover(folder: Folder, job_directory: Path, public: Mapping[str, str], key: bytes) -> LaunchContext:
+    """The context with which a running instance was launched. `public` is its environment without secrets.
+
+    The shim holds its launch order in memory. An older shim does not, so the secrets are then read from the job's
+    processes, unless these have overwritten their environment, as Redis and nginx do.
+    """
+    order = _read_launch_order(folder)
+    if order is not None:
+        return LaunchContext(order["env"], Mask(order["output"]["secrets"]))
+    names = masking.list_names(folder.path)
+    variables = [name for name in names if not os.path.islink(job_directory / name)]  # noqa: PTH114 - never raises
+    secrets = _read_variables(folder, variables) if variables else {}
+    mask = Mask(secrets.values()) if len(secrets) == len(names) else masking.restore(folder.path, key)
+    return LaunchContext({**public, **secrets}, mask, tuple(name for name in variables if name not in secrets))
+
+
+def _read_launch_order(folder: Folder) -> Document | None:
+    shim = folder.shim()
+    if shim is None or not lives(shim.pid, shim.start_time):
+        return None
+    stdin = Path(f"/proc/{shim.pid}/fd/0")
+    try:
+        return read_json(stdin) if stat.S_ISREG(stdin.stat().st_mode) else None  # opening a pipe would block
+    except OSError:
+        return None
+
+
+def _read_variables(folder: Folder, names: list[str]) -> dict[str, str]:
+    """Those of the variables that a process of the job still has. The main process takes precedence."""
+    job = folder.job()
+    main = [job.pid] if job is not None and lives(job.pid, job.start_time) else []
+    found: dict[str, str] = {}
+    for pid in (*main, *members(marker(folder.path.name))):
+        environment = _read_environment(pid)
+        found = {name: environment[name] for name in names if name in environment} | found
+    return found
+
+
+def _read_environment(pid: int) -> dict[str, str]:
+    try:
+        block = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())
+    except OSError:
+        return {}
+    return dict(entry.split("=", 1) for entry in block.split("\0") if "=" in entry)

@@ -1,0 +1,188 @@
+"""A supervisor with real shims and jobs: recovery from its own faults, and the data of deleted jobs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import anyio
+import pytest
+from anyio import to_thread
+
+from rmctl.agent.containers.images import Images
+from rmctl.agent.errors import AGENT_FAULT, root_cause
+from rmctl.agent.jobs.admission import NodeResources
+from rmctl.agent.jobs.cleanup import stop_all
+from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.jobs.launch import NotLaunched, launch
+from rmctl.agent.jobs.supervisor import Supervisor
+from rmctl.agent.order import Applied, Deferred, Order
+from rmctl.agent.server.commands import Commands
+from rmctl.agent.server.journal import Journal
+from rmctl.agent.server.log_tails import Tails
+from rmctl.agent.server.outbox import Outbox
+from rmctl.agent.tasks import TaskFailed, supervised
+from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.records.agent_report import Instance
+from tests.unit.agent.orders import an_order
+
+pytestmark = pytest.mark.anyio
+JOB = "ch-1.primary.encode"
+RESOURCES = NodeResources(4000, 4, 1024)
+
+
+class Node:
+    """`faults` lists states: reporting one of them fails, once per entry."""
+
+    def __init__(self, data: Path) -> None:
+        self.data = data
+        self.faults: list[str] = []
+        self.reports: list[Instance] = []
+        self.images = Images("none")
+        self.supervisor = Supervisor(data, "node-a", "127.0.0.1", RESOURCES, self._report, self.images)
+        self._reported = anyio.Event()
+
+    async def _report(self, facts: Instance) -> None:
+        if facts.state in self.faults:
+            self.faults.remove(facts.state)
+            raise RuntimeError("a bug")
+        self.reports.append(facts)
+        self._reported.set()
+
+    async def exit_of(self, instance: str) -> Instance:
+        with anyio.fail_after(60):
+            while not (exits := [one for one in self.reports if one.id == instance and not one.alive]):
+                self._reported = anyio.Event()
+                await self._reported.wait()
+        return exits[0]
+
+    async def run(self, order: Order) -> None:
+        assert isinstance(await self.supervisor.start(order, {}), Applied)
+        await self.exit_of(order.instance)
+
+    @property
+    def files(self) -> list[str]:
+        return sorted(path.name for path in (self.data / "jobs" / JOB).iterdir())
+
+
+@asynccontextmanager
+async def a_node(data: Path) -> AsyncIterator[Node]:
+    node = Node(data)
+    try:
+        async with anyio.create_task_group() as tasks:
+            node.supervisor.open(tasks)
+            await node.supervisor.adopt()
+            yield node
+            tasks.cancel_scope.cancel()
+    finally:
+        await to_thread.run_sync(lambda: stop_all(data, grace=0))
+
+
+def touching(uid: str, attempt: int = 1, then: str = "true") -> Order:
+    """A job that leaves a file with the name of its instance."""
+    instance = f"{uid}-{os.getpid()}-{attempt}"
+    command = ("sh", "-c", f"touch {uid}{attempt}; {then}")
+    return an_order(job_uid=uid, instance=instance, attempt=attempt, command=command)
+
+
+async def test_a_failed_task_without_a_recovery_ends_the_agent() -> None:
+    async def faulty(words: str) -> None:
+        raise RuntimeError(words)
+
+    with pytest.raises(TaskFailed, match="faulty: internal error in the agent: RuntimeError: no; jobs keep running"):
+        await supervised(faulty, "no")
+
+
+async def test_an_instance_whose_watcher_fails_is_adopted_again(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        node.faults = ["exited"]
+        order = touching("a", then="exit 3")
+        await node.run(order)
+        assert ((await node.exit_of(order.instance)).code, node.faults) == (3, [])
+
+
+async def test_a_watcher_that_keeps_failing_ends_the_agent(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with a_node(tmp_path) as node:
+            node.faults = ["exited"] * 100
+            await node.run(touching("a"))
+
+    with pytest.raises(ExceptionGroup) as raised:
+        await run()
+    assert isinstance(root_cause(raised.value), TaskFailed)
+
+
+async def test_a_start_that_fails_after_the_launch_is_adopted_and_not_repeated(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        journal = Journal(tmp_path / "journal")
+        commands = Commands(journal, node.supervisor, Tails(node.supervisor, Outbox(journal)), node.images)
+        instance = touching("a").instance
+        start = wire.Start(job_uid="a", instance_id=instance, job=JOB, command=["sh", "-c", "echo $$ >> pids; exit 3"])
+        command = wire.Command(effect_id="e", start=start)
+        node.faults = ["running"]
+        with pytest.raises(RuntimeError):
+            await commands.execute(command)
+        assert (await commands.recover(command, "a bug")).outcome == wire.Result.DEFERRED
+        assert (await node.exit_of(instance)).code == 3
+        again = await commands.execute(command)
+        journal.close()
+    assert (tmp_path / "jobs" / JOB / "pids").read_text() == f"{again.pid}\n"
+
+
+def test_a_fault_of_the_shim_before_the_job_runs_is_not_blamed_on_the_program(tmp_path: Path) -> None:
+    folder, cwd = Folder(tmp_path), os.open(tmp_path, os.O_RDONLY)
+    try:
+        result = launch(folder, command=("true",), env={}, cwd=cwd, grace=0, fence=None, output={}, text="\ud800")
+    finally:
+        os.close(cwd)
+    assert isinstance(result, NotLaunched)
+    assert result.code == AGENT_FAULT
+    assert result.reason.startswith("internal error in rmctl's shim: UnicodeEncodeError")
+
+
+async def test_a_new_job_does_not_inherit_the_data_of_a_deleted_one_but_keeps_its_own(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        await node.run(touching("old"))
+    async with a_node(tmp_path) as node:
+        await node.run(touching("new"))
+        await node.run(touching("new", 2))
+        assert await node.supervisor.forget("default", JOB, "old") == Applied()
+        assert node.files == ["new1", "new2"]
+
+
+async def test_a_new_job_waits_until_a_deleted_one_of_its_name_has_stopped(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        old = touching("old", then="exec sleep 1000")
+        await node.supervisor.start(old, {})
+        assert node.supervisor.list_job_directories() == [("default", JOB, "old")]
+        waiting = await node.supervisor.start(touching("new"), {})
+        assert waiting == Deferred("a deleted job of the same name is still stopping", 1.0)
+        await node.exit_of(old.instance)
+        await node.run(touching("new"))
+        assert node.files == ["new1"]
+
+
+async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tmp_path: Path) -> None:
+    """A container has run, and its engine, which holds the volumes, is away."""
+    folder = Folder(tmp_path / "instances" / "old-1-1")
+    folder.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
+    (folder.path / "job.json").write_text('{"pid": 0, "start_time": 1, "at": 1, "started": 1}')
+    (folder.path / "exit.json").write_text('{"code": 0, "signal": null, "at": 2, "ran_seconds": 1, "reason": ""}')
+    async with a_node(tmp_path) as node:
+        outcomes = [await node.supervisor.forget("default", JOB, "old"), await node.supervisor.start(touching("n"), {})]
+        assert node.supervisor.list_job_directories() == [("default", JOB, "old")]
+    for outcome in outcomes:
+        assert isinstance(outcome, Deferred)
+        assert outcome.detail.startswith(f"cannot remove the data of the deleted job {JOB}: ")
+
+
+async def test_a_job_that_a_restore_has_lost_leaves_its_data_to_the_next_of_its_name(tmp_path: Path) -> None:
+    async with a_node(tmp_path) as node:
+        await node.run(touching("lost"))
+        await node.supervisor.follow_restore((), ("lost",))
+    async with a_node(tmp_path) as node:
+        assert node.supervisor.list_job_directories() == [("default", JOB, "")]
+        await node.run(touching("new"))
+        assert (node.files, node.supervisor.list_job_directories()) == (["lost1", "new1"], [("default", JOB, "new")])
