@@ -20,8 +20,8 @@ from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import Progress, explain, is_lasting
 from rmctl.agent.containers.removal import PulledImages, is_full, references_of
 from rmctl.agent.containers.sockets import check_engine, list_sockets
-from rmctl.agent.errors import log_and_contain
 from rmctl.agent.order import Applied, Deferred
+from rmctl.agent.tasks import supervised
 from rmctl.api.proto.translate import MOST_IMAGES
 from rmctl.resources.records.images import digest_of, name_of, short_reference
 
@@ -188,7 +188,7 @@ class Images:
             ):
                 pull = self._pulls[reference] = Pull(ask, self._now(), 0 if pull is None else pull.failures)
                 assert self._tasks is not None
-                self._tasks.start_soon(log_and_contain, self._pull, reference, pull)
+                self._tasks.start_soon(supervised, self._pull, reference, pull)
         if pull.problem:
             return Deferred(pull.problem, max(pull.retry_at - self._now(), 1.0), LASTS if pull.lasting else FAILED)
         progress = "after other images" if pull.waits and self._is_busy() else str(pull.progress)
@@ -200,7 +200,7 @@ class Images:
         """Remove images that nothing needs, as the server has said, until the disk has room."""
         self.removable = ()
         if self._tasks is not None:
-            self._tasks.start_soon(log_and_contain, self._remove, unneeded)
+            self._tasks.start_soon(supervised, self._remove, unneeded)
 
     async def _remove(self, unneeded: Collection[str]) -> None:
         for image in await self._find_removable():
