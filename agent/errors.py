@@ -63,6 +63,10 @@ class StreamLost(AgentError):
     """The connection ended or timed out. The agent reconnects."""
 
 
+class NewEpoch(StreamLost):
+    """The server has asked for another Hello. The agent reconnects without its usual backoff."""
+
+
 def root_cause(error: BaseException) -> BaseException:
     """The first error of a group, at any depth."""
     while isinstance(error, BaseExceptionGroup):

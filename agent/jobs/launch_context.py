@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections import ChainMap
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -58,12 +59,10 @@ def _read_launch_order(folder: Folder) -> Document | None:
 def _read_variables(folder: Folder, names: list[str]) -> dict[str, str]:
     """Those of the variables that a process of the job still has. The main process takes precedence."""
     job = folder.job()
-    main = [job.pid] if job is not None and lives(job.pid, job.start_time) else []
-    found: dict[str, str] = {}
-    for pid in (*main, *members(marker(folder.path.name))):
-        environment = _read_environment(pid)
-        found = {name: environment[name] for name in names if name in environment} | found
-    return found
+    main = _read_environment(job.pid) if job is not None and lives(job.pid, job.start_time) else {}
+    others = () if main.keys() >= set(names) else members(marker(folder.path.name))
+    found = ChainMap(main, *map(_read_environment, others))
+    return {name: found[name] for name in names if name in found}
 
 
 def _read_environment(pid: int) -> dict[str, str]:

@@ -16,7 +16,7 @@ from anyio import CancelScope, create_task_group, move_on_after, sleep, to_threa
 from anyio.abc import TaskGroup
 from grpc import aio
 
-from rmctl.agent.errors import JoinRefused, SettingsRefused, StreamLost
+from rmctl.agent.errors import JoinRefused, NewEpoch, SettingsRefused, StreamLost
 from rmctl.agent.server.identity import SERVER_NAME, Trust, shown_by
 from rmctl.agent.server.session import Parts, Session
 from rmctl.api.proto import agent_pb2 as wire
@@ -156,6 +156,8 @@ class Connection:
             if self._session_scope.cancelled_caught:
                 return "the inventory has changed and is reported again"
         for error in lost:
+            if isinstance(error, NewEpoch):
+                self._pauses = pauses(random.uniform)
             if isinstance(error, aio.AioRpcError) and error.code() in REFUSED and not self._was_welcomed:
                 raise JoinRefused(f"{error.code().name}: {error.details()}")
         if (

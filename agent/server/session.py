@@ -15,7 +15,7 @@ from anyio import to_thread
 from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.images import Images
-from rmctl.agent.errors import StreamLost
+from rmctl.agent.errors import NewEpoch, StreamLost
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.epoch import EpochFile
@@ -184,7 +184,7 @@ class Session:
         except OSError as error:
             raise StreamLost(f"cannot follow the server's new epoch: {error}") from error
         self._parts.epoch.announce(welcome.epoch)
-        raise StreamLost("the server's epoch is new to this agent, as after a restore; reporting all instances again")
+        raise NewEpoch("the server's epoch is new to this agent, as after a restore; reporting all instances again")
 
     async def _resume(self, welcome: wire.Welcome) -> None:
         if welcome.HasField("epoch"):

@@ -84,7 +84,8 @@ class AgentFacts:
             if self._duplicates.connected(hello.node, now):
                 self._store.write_all([lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT)])
             self._strays[hello.node] = answer.strays
-            self._job_folders.add(hello.node, *(i.uid for i in hello.instances), *answer.kept_jobs)
+            deleted = {folder.uid for folder in answer.stale_folders}
+            self._job_folders.add(hello.node, *({i.uid for i in hello.instances} - deleted), *answer.kept_jobs)
         return answer
 
     def _accept(self, tx: Tx, hello: Hello) -> tuple[Greeting, float]:
@@ -117,14 +118,20 @@ class AgentFacts:
         of_nodes: dict[str, list[int]] = {}
         for place, report in enumerate(reports):
             of_nodes.setdefault(report.node, []).append(place)
-        writes = [partial(_store_reports, reports=[reports[place] for place in of]) for of in of_nodes.values()]
+        writes = [partial(self._store_reports, reports=[reports[place] for place in of]) for of in of_nodes.values()]
         answers: list[Answer] = [None] * len(reports)
         for places, request in zip(of_nodes.values(), self._store.write_all(writes), strict=True):
             if request.error is not None and not isinstance(request.error, Exception):
                 raise request.error
             for number, place in enumerate(places):
                 answers[place] = request.error or request.result[number]
-                self._job_folders.add(reports[place].node, reports[place].instance.uid)
+        return answers
+
+    def _store_reports(self, tx: Tx, reports: Sequence[Report]) -> list[StopJob | None]:
+        answers = _store_reports(tx, reports)
+        for node, _, instance in reports:
+            if resources.by_uid(tx, instance.uid) is not None:  # nothing would remove the entry of a deleted job
+                self._job_folders.add(node, instance.uid)
         return answers
 
     def log_tail(self, node: str, tail: LogTail) -> None:
@@ -153,10 +160,7 @@ class AgentFacts:
     def find_stale_folders(self, folders: Sequence[JobFolder]) -> tuple[JobFolder, ...]:
         """Those whose job was deleted."""
         with self._store.read() as tx:
-            stale = find_stale_folders(tx, folders)
-        for folder in stale:  # a report that arrived after the deletion has added it again
-            self._job_folders.remove(folder.uid)
-        return stale
+            return find_stale_folders(tx, folders)
 
     def hurry(self, node: str) -> None:
         """Make effects due now that wait for this node, or whose outcome on it is unknown. Raises StreamMoved."""

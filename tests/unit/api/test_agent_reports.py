@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.api.agents.hello import Restored, StaleDatabase
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, AgentFacts, DuplicateAgents, Welcomed
@@ -17,10 +18,11 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Deferred, Effect
-from rmctl.store import effects, events, nodes, resources
+from rmctl.store import effects, events, nodes, pauses, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance.epochs import Epoch
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store, notes_of
 from tests.support.builders import POOL, a_job_spec, a_pool
@@ -478,6 +480,48 @@ def test_the_nodes_that_ran_a_job_are_told_of_its_deletion(store: Store):
     facts.report("node-a", 2, an_instance(uid, "exited"))
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, JOB)))
     assert heard == [("node-a", JobFolder("default", JOB.name, uid))]
+
+
+def test_a_report_about_a_deleted_job_is_not_remembered(store: Store):
+    """Only a deletion removes the entry, so it would stay forever."""
+    facts = AgentFacts(store)
+    facts.hello(a_hello())
+    facts.report("node-a", 1, an_instance("deleted", "exited"))
+    facts.hello(a_hello(instances=(an_instance("deleted"),), kept=(JobFolder("default", JOB.name, "deleted"),)))
+    assert facts._job_folders.remove("deleted") == frozenset()
+
+
+def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: AgentFacts):
+    folders = (JobFolder("default", JOB.name, a_job(store)), JobFolder("default", "b.primary.gone", "gone"))
+    assert facts.find_stale_folders(folders) == folders[1:]
+    store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
+    assert facts.find_stale_folders(folders) == ()
+
+
+@pytest.mark.parametrize(
+    ("seen", "answer"),
+    [
+        (None, Welcomed),
+        (Epoch("ours", 5), Welcomed),
+        (Epoch("ours", 6), StaleDatabase),
+        (Epoch("ours", 4), Restored),
+        (Epoch("another", 6), Restored),
+        (Epoch("", 0), Restored),
+    ],
+)
+def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
+    store: Store, facts: AgentFacts, seen: Epoch | None, answer: type
+):
+    facts.epoch = Epoch("ours", 5)
+    facts.hello(a_hello())
+    uid = a_job(store)
+    facts.report("node-a", 1, an_instance(uid))
+    kept = (JobFolder("default", JOB.name, uid), JobFolder("default", "b.primary.later", "later"))
+    greeting = facts.hello(a_hello(epoch=seen, kept=kept))
+    assert isinstance(greeting, answer)
+    assert [one.state for one in stored(store, uid)] == ["exited" if answer is Welcomed else "running"]
+    if answer is Restored:
+        assert greeting == Restored(instances=("i1",), lost_jobs=("later",))
 
 
 def test_every_fifth_takeover_in_a_short_time_counts_as_a_duplicate_agent() -> None:
