@@ -10,6 +10,7 @@ import errno
 import os
 import signal
 import time
+from contextlib import suppress
 from typing import Any
 
 from rmctl.agent.shim import cgroups
@@ -55,7 +56,8 @@ class Child:
         self.started = boottime()
         facts = {"pid": self.pid, "start_time": start_time(self.pid), "at": time.time(), "started": self.started}
         replace_json(os.path.join(self._folder, "job.json"), facts)
-        os.write(gate_end, b"g")
+        with suppress(BrokenPipeError):  # the child has already failed, and reports why
+            os.write(gate_end, b"g")
         os.close(gate_end)
         with os.fdopen(failure, "rb") as pipe:
             words = pipe.read().decode(errors="replace")
