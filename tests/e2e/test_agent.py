@@ -410,9 +410,9 @@ async def test_a_job_that_is_gone_leaves_nothing_on_its_node(tmp_path: Path):
         await agent.kill()
         world.delete(jobs[1])
         await world.agent()
-        await world.until(lambda _tx: not missed.exists())
-        left = {path.name for path in (agent.data / "instances").iterdir()}
-        assert (left, (kept / "made").exists()) == ({jobs[2].instance}, True)
+        instances = agent.data / "instances"  # they are removed last
+        await world.until(lambda _tx: {path.name for path in instances.iterdir()} == {jobs[2].instance})
+        assert (missed.exists(), (kept / "made").exists()) == (False, True)
 
 
 async def test_the_work_folder_is_kept_over_the_attempts_of_its_job(world: World):
