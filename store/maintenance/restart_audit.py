@@ -21,13 +21,18 @@ def audit(tx: Tx) -> tuple[Finding, ...]:
     hold, restored = pauses.find_hold(tx), meta.find(tx, RESTORED)
     if hold is None or restored is None or hold.since != restored["at"]:
         return ()
-    running = {instance.uid for instance in nodes.list_instances(tx) if instance.alive}
+    instances = nodes.list_instances(tx)
+    running = {instance.uid for instance in instances if instance.alive}
+    succeeded = {instance.id for instance in instances if instance.code == 0}
     starts = select(effects.c.uid, effects.c.target).where(OPEN, effects.c.kind == "StartJob")
     targets = {row.uid: row.target for row in tx.execute(starts)}
     findings = []
     for job in resources.list_all(tx, "job"):
         waiting = job.uid in targets or (job.spec.active and job.status.phase in WAITING_PHASES)
-        if waiting and job.uid not in running and job.created_at <= hold.since:
+        completed = (
+            job.status.phase == "completed" or job.status.instance_id in succeeded
+        )  # its start may still be open
+        if waiting and not completed and job.uid not in running and job.created_at <= hold.since:
             name = shown("job", job.name) + ("" if job.ref.project == "default" else f" in project {job.ref.project}")
             message = f"{name} starts when the server resumes, and may already have run since the backup"
             findings.append(Finding("start", targets.get(job.uid) or job.status.node or "", message))
