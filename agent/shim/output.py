@@ -24,6 +24,8 @@ from rmctl.agent.shim.secrets import SecretFilter
 FILE_BYTES = 8 * 1024 * 1024
 FILES = 4
 """A job has at least so many files, however little output it keeps."""
+LINE_RESERVE_DIVISOR = 8
+"""A file ends with the first line that reaches its last eighth. Only a longer line is split, at the size limit."""
 TAIL_BYTES = 64 * 1024
 NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC
 TIMES_SECONDS = 1.0
@@ -43,6 +45,8 @@ class Writer:
         self._folder: str = order["folder"]
         self._keep: int = order["keep"]
         self._most = min(FILE_BYTES, self._keep // FILES)
+        self._rotate_from = self._most - self._most // LINE_RESERVE_DIVISOR
+        self._at_line_end = True
         self._facts: dict[str, Any] = order["facts"]
         self._secrets = SecretFilter(text.encode("utf-8", "surrogateescape") for text in order["secrets"])
         self._file = self._times = -1
@@ -66,21 +70,29 @@ class Writer:
                 self._end_loss()
 
     def _write(self, data: bytes) -> None:
-        if not data:
-            return
         written = 0
         try:
-            if self._file < 0 or self._size >= self._most or (self._lost and self._size):
-                self._begin_file()
-            if self._lost:
-                self._end_loss()
-            self._note_time()
-            written = self._append(data)
+            while written < len(data):
+                if self._file < 0 or self._is_full() or (self._lost and self._size):
+                    self._begin_file()
+                if self._lost:
+                    self._end_loss()
+                self._note_time()
+                written += self._append(data[written : self._find_cut(data, written)])
         except OSError as error:
             self._problem = error.strerror or str(error)
         if written < len(data):
             self._lost_since = self._lost_since if self._lost else time.time()
             self._lost += len(data) - written
+
+    def _is_full(self) -> bool:
+        return self._size >= (self._rotate_from if self._at_line_end else self._most)
+
+    def _find_cut(self, data: bytes, start: int) -> int:
+        """The end of the part of `data[start:]` that belongs in the current file."""
+        limit = start + max(self._most - self._size, 1)
+        newline = data.find(b"\n", start + max(self._rotate_from - self._size - 1, 0), limit)
+        return limit if newline < 0 else newline + 1
 
     def _end_loss(self) -> None:
         self._append(_lost_line(self._lost, self._lost_since, time.time(), self._problem))
@@ -89,6 +101,7 @@ class Writer:
     def _append(self, data: bytes) -> int:
         written = os.write(self._file, data)
         self._size += written
+        self._at_line_end = data.endswith(b"\n", 0, written)
         return written
 
     def _begin_file(self) -> None:

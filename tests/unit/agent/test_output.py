@@ -77,6 +77,27 @@ def test_a_job_keeps_no_more_than_its_limit(tmp_path: Path):
     assert {path.suffix for path in (tmp_path / "logs").iterdir()} == {".log", ".times"}
 
 
+@pytest.mark.parametrize("chunk_bytes", [1_001, 65_536, 700_000])
+def test_files_rotate_at_the_end_of_a_line(tmp_path: Path, chunk_bytes: int):
+    lines = b"".join(b"%d\n" % number for number in range(110_000))
+    written(tmp_path, *[lines[at : at + chunk_bytes] for at in range(0, len(lines), chunk_bytes)], keep=MIB)
+    contents = [file.path.read_bytes() for file in logs.list_files(tmp_path / "logs")]
+    assert [content[-1:] for content in contents] == [b"\n"] * 3
+    assert b"".join(contents) == lines
+
+
+@pytest.mark.parametrize("start", [MIB // 2, 7 * MIB // 8 - 1, 7 * MIB // 8])
+def test_a_line_of_an_eighth_of_a_file_is_never_split(tmp_path: Path, start: int):
+    line = b"x" * (MIB // 8 - 1) + b"\n"
+    written(tmp_path, b"\n" * start, *[line[:70_000], line[70_000:]] * 5, keep=4 * MIB)
+    assert [file.path.read_bytes()[-1:] for file in logs.list_files(tmp_path / "logs")] == [b"\n"] * 2
+
+
+def test_an_endless_line_is_split_at_the_size_limit_of_a_file(tmp_path: Path):
+    written(tmp_path, b"first\n", *[b"x" * 100_000] * 6, keep=MIB)
+    assert [file.bytes for file in logs.list_files(tmp_path / "logs")] == [MIB // 4, MIB // 4, 600_006 - MIB // 2]
+
+
 def test_a_mark_changes_when_something_is_written(tmp_path: Path):
     one = writer(tmp_path, keep=4 * MIB)
     marks = [mark(tmp_path / "u.1.1")]
