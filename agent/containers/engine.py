@@ -2,6 +2,9 @@
 
 Only the standard library is used, so that small processes can use it too. Calls block; `cut` ends the one for which
 another thread waits.
+
+Every call has a deadline that covers connecting, sending and the whole response. Only the output streams of `attach`
+and `execute` are exempt, once the engine has accepted them: they last as long as their process.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ import json
 import socket
 import struct
 import threading
-from collections.abc import Generator, Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException, HTTPResponse
 from io import BufferedReader
@@ -20,8 +24,11 @@ from urllib.parse import quote, urlencode
 
 from rmctl.agent.containers.podman import translate_settings
 
-QUIET_SECONDS = 300.0
-"""A call fails once the engine has sent nothing for so long. How long it takes in all is not limited."""
+CALL_TIMEOUT_SECONDS = 300.0
+PULL_TIMEOUT_SECONDS = 6 * 3600.0
+"""A pull also fails once the engine has reported nothing for the timeout of an ordinary call."""
+MAX_API_VERSION = "1.45"
+"""The newest version of Docker's API that this client was tested with. Later ones drop deprecated fields."""
 MAX_MESSAGE = 500
 UNNAMED = "<none>"
 NOT_FOUND = 404
@@ -51,16 +58,24 @@ class Unreachable(EngineError):
     """The engine gave no answer, or an incomplete one."""
 
 
+class TimedOut(Unreachable):
+    """The call missed its deadline. The engine may still carry it out."""
+
+
 class Missing(EngineError):
     """The engine has no such image or container."""
 
 
 class Engine:
-    """One connection to the engine, for one call after the other, in the engine's own version of the API."""
+    """One connection to the engine, for one call after the other."""
 
-    def __init__(self, path: Path, quiet_seconds: float | None = QUIET_SECONDS) -> None:
+    def __init__(
+        self, path: Path, timeout_seconds: float = CALL_TIMEOUT_SECONDS, now: Callable[[], float] = time.monotonic
+    ) -> None:
         self._path = path
-        self._connection = _Connection(path, quiet_seconds)
+        self._timeout_seconds = timeout_seconds
+        self._deadline = _Deadline(now)
+        self._connection = _Connection(path, self._deadline)
         self._prefix: str | None = None
         self._podman = ""
         """The version of Podman; empty for Docker."""
@@ -88,6 +103,7 @@ class Engine:
 
     def is_podman(self) -> bool:
         """Raises EngineError."""
+        self._deadline.start(self._timeout_seconds)
         try:
             self._greet()
         except (OSError, HTTPException) as error:
@@ -119,7 +135,7 @@ class Engine:
 
     def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
         """Create a volume unless it exists. Raises EngineError."""
-        self._ask("POST", "/volumes/create", document={"Name": name, "Labels": dict(labels)})
+        self._ask("POST", "/volumes/create", body={"Name": name, "Labels": dict(labels)})
 
     def remove_volume(self, name: str) -> None:
         """Remove a volume, if it exists. Raises EngineError, also while a container uses it."""
@@ -167,18 +183,19 @@ class Engine:
         """
         headers = {"X-Registry-Auth": login} if login else {}
         answer = self._request("POST", "/images/create", {"fromImage": reference}, headers)
-        for line in self._lines(answer):
-            report = _parsed(line)
-            if not isinstance(report, dict):
-                raise Unreachable(f"{self._path} answers with an invalid report")
-            if report.get("error"):  # failures come after the status 200
-                raise EngineError(str(report["error"])[:MAX_MESSAGE])
-            yield report
+        self._deadline.start(PULL_TIMEOUT_SECONDS, idle_seconds=self._timeout_seconds)
+        yield from self._reports(answer)
+
+    def import_image(self, reference: str, archive: bytes) -> None:
+        """Create an image from a tar archive of its files. Raises EngineError."""
+        answer = self._request("POST", "/images/create", {"fromSrc": "-", "repo": reference}, body=archive)
+        for _ in self._reports(answer):
+            pass
 
     def create_container(self, name: str, settings: Mapping[str, Any]) -> None:
         """Create a container; `settings` are those of the API. Raises EngineError, also if the name is in use."""
         if "DeviceRequests" in settings["HostConfig"] and self.is_podman():
-            self._ask("POST", f"{PODMAN_API}/containers/create", document=translate_settings(name, settings))
+            self._ask("POST", f"{PODMAN_API}/containers/create", body=translate_settings(name, settings))
         else:
             self._ask("POST", "/containers/create", {"name": name}, settings)
 
@@ -202,12 +219,35 @@ class Engine:
         found = self._ask("GET", f"/containers/{name}/json")
         return _image_id(str(found.get("Image", ""))) if isinstance(found, dict) else ""
 
+    def user_of_container(self, name: str) -> str:
+        """`USER` or `USER:GROUP`, from the container's settings or its image; empty for root. Raises EngineError."""
+        return _user(self._ask("GET", f"/containers/{name}/json"))
+
+    def read_archive(self, name: str, path: str, max_bytes: int) -> bytes:
+        """The start of a tar archive of a path in a container, which need not be running. Raises EngineError."""
+        answer = self._request("GET", f"/containers/{name}/archive", {"path": path})
+        try:
+            return answer.read(max_bytes)
+        except (OSError, HTTPException) as error:
+            raise self._lost(error) from error
+        finally:
+            answer.close()
+            self.close()  # the rest of the archive is still on its way
+
+    def extract_archive(self, name: str, directory: str, archive: bytes) -> None:
+        """Unpack a tar archive in a container, which need not be running. Raises EngineError.
+
+        A file in the archive replaces a directory of the same name, with everything in it.
+        """
+        self._ask("PUT", f"/containers/{name}/archive", {"path": directory}, archive)
+
     def attach(self, name: str) -> Iterator[bytes]:
         """The output of a container from now until it ends. No other call can follow. Raises EngineError.
 
         The container waits while its output is not read. If it has ended already, Docker never ends the stream.
         """
         answer = self._request("POST", f"/containers/{name}/attach", {"stream": "1", **BOTH_STREAMS}, UPGRADE)
+        self._deadline.lift()
         return (data for _, data in self._frames(answer.fp))
 
     def read_log(self, name: str, since: float) -> bytes:
@@ -221,11 +261,12 @@ class Engine:
         `given` is its standard input. Returns the exit code. Raises EngineError.
         """
         settings = {"AttachStdin": bool(given), "AttachStdout": True, "AttachStderr": True, "Cmd": list(command)}
-        made = self._ask("POST", f"/containers/{name}/exec", document=settings)
+        made = self._ask("POST", f"/containers/{name}/exec", body=settings)
         try:
             started = f"/exec/{made['Id']}"
             headers = UPGRADE if given else {}
             answer = self._request("POST", f"{started}/start", None, headers, {"Detach": False, "Tty": False})
+            self._deadline.lift()
             if given:
                 threading.Thread(target=self._connection.send_all, args=(given,), daemon=True).start()
                 yield from self._frames(answer.fp)
@@ -238,9 +279,7 @@ class Engine:
 
     def user_of_image(self, reference: str) -> str:
         """The user as which containers of an image run; empty for root. Raises EngineError."""
-        found = self._ask("GET", f"/images/{reference}/json")
-        settings = found.get("Config") if isinstance(found, dict) else None
-        return str((settings or {}).get("User") or "")
+        return _user(self._ask("GET", f"/images/{reference}/json"))
 
     def signal_container(self, name: str, number: int) -> None:
         """Send a signal to the main process of a container. Raises EngineError, also if it does not run."""
@@ -248,7 +287,7 @@ class Engine:
 
     def stop_container(self, name: str, seconds: float) -> None:
         """Send the signal with which the image wants to be stopped, and kill the container after so many seconds."""
-        self._ask("POST", f"/containers/{name}/stop", {"t": str(int(seconds))})
+        self._ask("POST", f"/containers/{name}/stop", {"t": str(int(seconds))}, extra_seconds=seconds)
 
     def remove_container(self, name: str) -> None:
         """Kill and remove a container with its unnamed volumes, if it exists. Raises EngineError."""
@@ -256,10 +295,16 @@ class Engine:
             self._ask("DELETE", f"/containers/{name}", {"force": "1", "v": "1"})
 
     def _ask(
-        self, method: str, path: str, query: Mapping[str, str] | None = None, document: Mapping[str, Any] | None = None
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str] | None = None,
+        body: Mapping[str, Any] | bytes | None = None,
+        *,
+        extra_seconds: float = 0.0,
     ) -> Any:
         """The JSON document of the answer, None if it is empty."""
-        answer = self._request(method, path, query, document=document)
+        answer = self._request(method, path, query, body=body, extra_seconds=extra_seconds)
         try:
             return _parsed(answer.read())
         except (OSError, HTTPException) as error:
@@ -271,17 +316,22 @@ class Engine:
         path: str,
         query: Mapping[str, str] | None = None,
         headers: Mapping[str, str] | None = None,
-        document: Mapping[str, Any] | None = None,
+        body: Mapping[str, Any] | bytes | None = None,
+        *,
+        extra_seconds: float = 0.0,
     ) -> HTTPResponse:
-        """Send a request, and return the answer once its body begins. Raises EngineError for a status of a failure."""
+        """Start the deadline, send a request, and return the response once its body begins. Raises EngineError.
+
+        `body` is a JSON document or a tar archive. `extra_seconds` is for a call that asks the engine to wait.
+        """
+        self._deadline.start(self._timeout_seconds + extra_seconds)
         target = f"{quote(path)}?{urlencode(query or {})}"
         try:
             prefix = self._greet()
             if path.startswith(PODMAN_API):
                 prefix = f"/v{self._podman}"
-            body = None if document is None else json.dumps(document).encode()
-            kind = {} if body is None else {"Content-Type": "application/json"}
-            self._connection.request(method, prefix + target, body, {**kind, **(headers or {})})
+            data, kind = _encode(body)
+            self._connection.request(method, prefix + target, data, {**kind, **(headers or {})})
             answer = self._connection.getresponse()
             if answer.status < 400:
                 return answer
@@ -293,7 +343,7 @@ class Engine:
         raise refusal(str(message or f"{self._path} answers {answer.status}")[:MAX_MESSAGE])
 
     def _greet(self) -> str:
-        """The beginning of paths for the engine's version of the API. Only the first call asks for it."""
+        """The beginning of paths for the negotiated version of the API. Only the first call asks for it."""
         if self._prefix is not None:
             return self._prefix
         self._connection.request("GET", "/_ping")
@@ -301,14 +351,41 @@ class Engine:
         answer.read()
         version = answer.getheader("Api-Version")
         self._podman = answer.getheader("Libpod-Api-Version", "")
+        if version and _numbers(version) > _numbers(MAX_API_VERSION):
+            version = max(MAX_API_VERSION, self._min_api_version(), key=_numbers)
         self._prefix = f"/v{version}" if version else ""
         return self._prefix
+
+    def _min_api_version(self) -> str:
+        """Docker refuses versions below its minimum, which rises over time."""
+        if self._podman:
+            return ""
+        self._connection.request("GET", "/version")
+        versions = _parsed(self._connection.getresponse().read())
+        return str(versions.get("MinAPIVersion", "")) if isinstance(versions, dict) else ""
+
+    def _reports(self, answer: HTTPResponse) -> Iterator[Mapping[str, Any]]:
+        """The progress reports of a pull or an import. A failure is one of them, since it follows the status 200."""
+        for line in self._lines(answer):
+            match _parsed(line):
+                case {"errorDetail": {"message": message}} if message:
+                    failure = EngineError(str(message)[:MAX_MESSAGE])
+                case {"error": message} if message:  # deprecated since API 1.48
+                    failure = EngineError(str(message)[:MAX_MESSAGE])
+                case dict(report):
+                    yield report
+                    continue
+                case _:
+                    failure = Unreachable(f"{self._path} answers with an invalid report")
+            self.close()  # the rest of the response is unread
+            raise failure
 
     def _lines(self, answer: HTTPResponse) -> Iterator[bytes]:
         try:
             while line := answer.readline():
                 if line.strip():
                     yield line
+            answer.close()  # after a body of known length, readline leaves the connection busy
         except (OSError, HTTPException) as error:
             raise self._lost(error) from error
 
@@ -321,30 +398,75 @@ class Engine:
             raise self._lost(error) from error
 
     def _lost(self, error: Exception) -> Unreachable:
+        self.close()  # a late response must not be taken for that of the next call
         if isinstance(error, TimeoutError):
-            return Unreachable(f"{self._path} has not answered in time")
+            return TimedOut(f"{self._path} has not answered in time")
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
         return Unreachable(f"cannot reach the container engine at {self._path}: {reason}")
 
 
+class _Deadline:
+    """When the current call has to end."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._at: float | None = None
+        self._idle_seconds = 0.0
+
+    def start(self, seconds: float, idle_seconds: float | None = None) -> None:
+        """`idle_seconds` also limits each single read."""
+        self._at, self._idle_seconds = self._now() + seconds, idle_seconds or seconds
+
+    def lift(self) -> None:
+        self._at = None
+
+    def next_timeout(self) -> float | None:
+        """The timeout for the next socket operation. Raises TimeoutError once the deadline has passed."""
+        if self._at is None:
+            return None
+        left = self._at - self._now()
+        if left <= 0:
+            raise TimeoutError
+        return min(left, self._idle_seconds)
+
+
+class _Socket(socket.socket):
+    """Enforces the deadline below http.client, where one read may be any number of reads from the socket."""
+
+    def __init__(self, deadline: _Deadline) -> None:
+        super().__init__(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._deadline = deadline
+
+    def recv_into(self, *arguments: Any, **options: Any) -> int:
+        self.settimeout(self._deadline.next_timeout())
+        return super().recv_into(*arguments, **options)
+
+    def sendall(self, *arguments: Any) -> None:
+        self.settimeout(self._deadline.next_timeout())
+        super().sendall(*arguments)
+
+
 class _Connection(HTTPConnection):
-    def __init__(self, path: Path, quiet_seconds: float | None) -> None:
-        super().__init__("engine", timeout=quiet_seconds)
+    def __init__(self, path: Path, deadline: _Deadline) -> None:
+        super().__init__("engine")
         self._path = path
+        self._deadline = deadline
         self._is_cut = False
 
     def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
+        self.sock = _Socket(self._deadline)
+        self.sock.settimeout(self._deadline.next_timeout())
         if self._is_cut:
             raise ConnectionAbortedError
         self.sock.connect(str(self._path))
 
     def send_all(self, data: bytes) -> None:
         """Send the whole input of a stream, and end it. An engine that does not read it to its end is no error."""
-        with suppress(OSError):
-            self.sock.sendall(data)
-            self.sock.shutdown(socket.SHUT_WR)
+        stream = self.sock
+        if stream is not None:
+            with suppress(OSError):
+                stream.sendall(data)
+                stream.shutdown(socket.SHUT_WR)
 
     def cut(self) -> None:
         self._is_cut = True
@@ -352,6 +474,23 @@ class _Connection(HTTPConnection):
         if pending is not None:
             with suppress(OSError):
                 pending.shutdown(socket.SHUT_RDWR)
+
+
+def _encode(body: Mapping[str, Any] | bytes | None) -> tuple[bytes | None, dict[str, str]]:
+    if body is None:
+        return None, {}
+    if isinstance(body, bytes):
+        return body, {"Content-Type": "application/x-tar"}
+    return json.dumps(body).encode(), {"Content-Type": "application/json"}
+
+
+def _numbers(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in version.split(".") if part.isdecimal())
+
+
+def _user(inspected: Any) -> str:
+    settings = inspected.get("Config") if isinstance(inspected, dict) else None
+    return str((settings or {}).get("User") or "")
 
 
 def _image_id(text: str) -> str:

@@ -20,7 +20,7 @@ NAMES = {
 def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
     """`settings` are those of Docker's API, as far as agent/jobs/containers.py uses them."""
     host = settings["HostConfig"]
-    binds = [bind.split(":") for bind in host["Binds"]]
+    binds = [_split_bind(bind) for bind in host["Binds"]]
     spec = {
         **{own: settings[other] for other, own in NAMES.items() if other in settings},
         "name": name,
@@ -29,22 +29,27 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
         "devices": [{"path": f"{GPU_KIND}={gpu}"} for ask in host["DeviceRequests"] for gpu in ask["DeviceIDs"]],
         "mounts": [
             {"type": "bind", "source": source, "destination": path, "options": ["rbind", *options]}
-            for source, path, *options in binds
+            for source, path, options in binds
             if source.startswith("/")
         ],
         "volumes": [
             {"Name": source, "Dest": path, "Options": options}
-            for source, path, *options in binds
+            for source, path, options in binds
             if not source.startswith("/")
         ],
         "portmappings": [_port(inner, outer) for inner, outers in host["PortBindings"].items() for outer in outers],
         "log_configuration": {"driver": "k8s-file", "size": int(host["LogConfig"]["Config"]["max-size"])},
     }
     if host["Memory"]:
-        spec["resource_limits"] = {"memory": {"limit": host["Memory"]}}
+        spec["resource_limits"] = {"memory": {"limit": host["Memory"], "swap": host["MemorySwap"]}}
     if "NetworkMode" in host:
         spec["netns"] = {"nsmode": host["NetworkMode"]}
     return spec
+
+
+def _split_bind(bind: str) -> tuple[str, str, list[str]]:
+    source, path, *options = bind.split(":")
+    return source, path, options[0].split(",") if options else []
 
 
 def _port(inner: str, outer: Mapping[str, str]) -> dict[str, Any]:

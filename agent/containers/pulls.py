@@ -10,9 +10,13 @@ from rmctl.resources.records.images import registry_of
 
 MB = 1_000_000
 NO_SPACE = re.compile("no space left on device")
-NO_ACCESS = re.compile("unauthorized|access denied|requested access|authentication required|no basic auth")
+NO_ACCESS = re.compile(
+    "unauthorized|access denied|requested access|authentication required|no basic auth|(^|: )denied:"
+)
+EXPIRED = re.compile("authorization token has expired")
+NO_PLATFORM = re.compile("no matching manifest for|no match for platform|no image found in (manifest list|image index)")
 NO_IMAGE = re.compile("manifest unknown|name unknown|not found$")
-LASTING = (NO_SPACE, NO_ACCESS, NO_IMAGE)
+LASTING = (NO_SPACE, NO_ACCESS, EXPIRED, NO_PLATFORM, NO_IMAGE)
 """Failures that somebody has to mend. Until then another node may do better."""
 
 
@@ -50,18 +54,20 @@ def explain(reference: str, error: str, *, has_login: bool = False) -> str:
     `has_login` says that the job has a `container.login`.
     """
     registry = registry_of(reference)
-    if NO_SPACE.search(error):
-        return f"{reference}: the disk of the container engine is full"
-    if NO_ACCESS.search(error) and has_login:
-        return (
-            f"{reference}: {registry} refuses the job's container.login: its password is wrong, or its user may not "
-            "read this image"
+    log_in = f"run `docker login {registry}` or `podman login {registry}` on the node, as the user of its agent"
+    if has_login:
+        expired = f"the job's container.login for {registry} has expired; set its secret again"
+        denied = (
+            f"{registry} refuses the job's container.login: its password is wrong, or its user may not read this image"
         )
-    if NO_ACCESS.search(error):
-        return (
-            f"{reference}: {registry} denies access; if the image exists, give the job a container.login, or "
-            f"run `docker login {registry}` or `podman login {registry}` on the node, as the user of its agent"
-        )
-    if NO_IMAGE.search(error):
-        return f"{reference}: its registry has no such image"
-    return f"{reference}: {error}"
+    else:
+        expired = f"the node's login for {registry} has expired; {log_in}"
+        denied = f"{registry} denies access; if the image exists, give the job a container.login, or {log_in}"
+    reasons = (  # the first match wins: Docker's message about a platform also ends with "not found"
+        (NO_SPACE, "the disk of the container engine is full"),
+        (EXPIRED, expired),
+        (NO_ACCESS, denied),
+        (NO_PLATFORM, "the image has no build for this node's CPU architecture"),
+        (NO_IMAGE, "its registry has no such image"),
+    )
+    return f"{reference}: {next((reason for pattern, reason in reasons if pattern.search(error)), error)}"

@@ -22,8 +22,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rmctl.agent.containers.engine import Engine, EngineError, Unreachable
+from rmctl.agent.containers.engine import Engine, EngineError, TimedOut, Unreachable
 from rmctl.agent.containers.output import Relay
+from rmctl.agent.containers.volumes import hand_over_volumes
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boottime, marker, members
 from rmctl.resources.records.exits import ENGINE_RESTARTED
@@ -83,7 +84,7 @@ class Runner:
         give_up_at = None
         while True:
             try:
-                with Engine(self._socket, None) as engine, Engine(self._socket, None) as attached:
+                with Engine(self._socket) as engine, Engine(self._socket) as attached:
                     fresh = None if self._started.exists() else self._start(engine, attached)
                     stream, written = self._rejoin(engine, attached) if fresh is None else (fresh, b"")
                     give_up_at = None
@@ -96,10 +97,11 @@ class Runner:
                         state = self._state(engine)
                     if not _runs(state):
                         self.explain(self._cause(engine, state))
-                        engine.remove_container(self._name)
+                        with suppress(TimedOut):  # `clear` finishes the removal; a retry could lose the exit code
+                            engine.remove_container(self._name)
                         return int(state.get("ExitCode", FAILED))
-            except Unreachable:
-                self._was_away = True
+            except Unreachable as error:
+                self._was_away |= not isinstance(error, TimedOut)  # a slow engine has not restarted
                 if give_up_at is None or members(marker(self._name)):
                     give_up_at = time.monotonic() + AWAY_SECONDS
                 if time.monotonic() > give_up_at:
@@ -114,7 +116,7 @@ class Runner:
         self._stopping.set()
         while True:
             try:
-                with Engine(self._socket, None) as engine:
+                with Engine(self._socket) as engine:
                     return engine.stop_container(self._name, self._grace)
             except Unreachable:
                 time.sleep(PAUSE_SECONDS)
@@ -136,12 +138,25 @@ class Runner:
                 engine.create_volume(volume, labels)
             engine.create_container(self._name, self._settings)
         if state is None or state.get("Status") in NOT_STARTED:
+            self._prepare_volumes(engine)
             stream = attached.attach(self._name)
             engine.start_container(self._name)
         if self._stopping.is_set():  # the stop may have come before the container ran
             threading.Thread(target=self.stop, daemon=True).start()
         replace_json(self._started, {"started": boottime(), "socket": str(self._socket)})
         return stream
+
+    def _prepare_volumes(self, engine: Engine) -> None:
+        """Podman gives a new volume to the container's user; Docker leaves it to root unless the image has its path."""
+        if not self._volumes or engine.is_podman():
+            return
+        binds = (bind.split(":") for bind in self._settings["HostConfig"]["Binds"])
+        try:
+            hand_over_volumes(engine, self._name, [path for source, path, *_ in binds if source in self._volumes])
+        except Unreachable:
+            raise
+        except EngineError as error:  # the job may not need to write there
+            print(f"rmctl: cannot make the container's user the owner of its volumes: {error}", file=sys.stderr)
 
     def _rejoin(self, engine: Engine, attached: Engine) -> tuple[Iterator[bytes], bytes]:
         """Pass on the output that was missed. Returns the further output, and the part that it may repeat.
@@ -197,7 +212,7 @@ def execute(started: Path, name: str, command: list[str], given: bytes) -> int:
         print("rmctl: the container does not run yet", file=sys.stderr, flush=True)
         return FAILED
     try:
-        with Engine(Path(facts["socket"]), None) as engine:
+        with Engine(Path(facts["socket"])) as engine:
             running = engine.execute(name, command, given)
             while True:
                 _write(*next(running))

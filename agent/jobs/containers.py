@@ -51,7 +51,7 @@ def runner_input(
             "grace": order.stop_grace_seconds,
             "started": str(own.container),
             "reason": str(own.reason),
-            "volumes": {volume_name(order, name): labels for name in _named_volumes(order)},
+            "volumes": {volume_name(order, name): labels for name in named_volumes(order)},
             "container": {
                 **settings_of(order, env, binds, address),
                 "Image": image,
@@ -61,7 +61,7 @@ def runner_input(
     )
 
 
-def _named_volumes(order: Order) -> list[str]:
+def named_volumes(order: Order) -> list[str]:
     return [source for source in order.container.volumes.values() if not source.startswith("/")]
 
 
@@ -73,17 +73,19 @@ def volume_name(order: Order, name: str) -> str:
 def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], address: str) -> Document:
     """The container as the engine's API describes it, without its image."""
     chosen = order.container
-    all_binds = [*binds, *(_bind(order, path, source) for path, source in chosen.volumes.items())]
+    all_binds = [*map(_relabelled, binds), *(_bind(order, path, source) for path, source in chosen.volumes.items())]
     bindings: dict[str, list[Document]] = {}
     for port in order.ports:
         bindings.setdefault(_inner(order, port), []).append(_binding(port, address))
+    memory_bytes = order.memory_mib * 1024 * 1024
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
         "ExposedPorts": {port: {} for port in bindings},
         "HostConfig": {
             "Binds": all_binds,
             "PortBindings": bindings,
-            "Memory": order.memory_mib * 1024 * 1024,
+            "Memory": memory_bytes,
+            "MemorySwap": memory_bytes,  # memory plus swap; the default is twice the memory
             "LogConfig": LOG,
         },
     }
@@ -101,6 +103,15 @@ def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], addr
         absolute = order.working_dir.startswith("/")
         settings["WorkingDir"] = order.working_dir if absolute else f"{JOB_FOLDER}/{order.working_dir}"
     return settings
+
+
+def _relabelled(bind: str) -> str:
+    """Let the engine label one of the agent's own paths for SELinux. Shared directories of the node keep their label.
+
+    The label is `z`, not the private `Z`, since two instances of a job may use its directory at the same time.
+    """
+    mount, mode = split_mode(bind)
+    return f"{mount}{mode},z" if mode else f"{mount}:z"
 
 
 def _bind(order: Order, path: str, source: str) -> str:

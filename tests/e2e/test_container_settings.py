@@ -163,6 +163,28 @@ async def test_a_job_replaces_the_entry_point_and_mounts_a_folder_read_only(worl
     assert await output(world, job) == "touch: /mnt/new: Read-only file system"
 
 
+async def test_a_container_gets_no_swap_and_owns_its_new_volume(world: World, site: Site):
+    await world.agent(engine=f"unix:{site.socket}")
+    code = "busybox touch /data/x && echo written; exec busybox sleep 1000"
+    container = {"user": "1234", "volumes": {"/data": "data"}}
+    job = a_job(world, site, code, container=container, requirements={"requiredMemoryMiB": 64})
+    await start(world, job)
+    tail = await world.tail(job, lambda text: bool(text))
+    limits = site.podman("inspect", "--format", "{{.HostConfig.Memory}} {{.HostConfig.MemorySwap}}", job.instance)
+    await world.stop(job, grace=0)
+    await world.state(job, "exited")
+    await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
+    assert (tail.text, limits.split()) == (b"written\n", [str(64 * 2**20)] * 2)
+
+
+async def test_an_image_for_another_architecture_is_refused(world: World, site: Site):
+    image = f"{site.registry}/foreign:1"
+    site.push_for_architecture(image, "mips64le")
+    await world.agent(engine=f"unix:{site.socket}")
+    refused = await start(world, world.job(image=image))
+    assert refused == Rejected(f"{image}: the image has no build for this node's CPU architecture", NO_IMAGE)
+
+
 async def test_a_container_that_exceeds_its_memory_says_so(world: World, site: Site):
     await world.agent(engine=f"unix:{site.socket}")
     job = a_job(

@@ -85,6 +85,15 @@ class Site:
         files |= dict.fromkeys(("bin/busybox", "bin/sh"), Path("/bin/busybox").read_bytes())
         self._push(reference, files, "--change", 'CMD ["main"]')
 
+    def push_for_architecture(self, reference: str, architecture: str) -> None:
+        """Push a manifest list whose only image is for this architecture."""
+        self.push(f"{reference}-part")
+        self.podman("manifest", "create", "list")
+        self.podman(
+            "manifest", "add", "--tls-verify=false", "--arch", architecture, "list", f"docker://{reference}-part"
+        )
+        self.podman("manifest", "push", "--tls-verify=false", "--rm", "list", f"docker://{reference}")
+
     def _push(self, reference: str, files: Mapping[str, bytes], *flags: str) -> None:
         layer = io.BytesIO()
         with tarfile.open(fileobj=layer, mode="w") as tar:

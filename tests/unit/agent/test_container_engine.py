@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.agent.containers.logins import find_login
-from rmctl.agent.containers.pulls import Progress, explain
+from rmctl.agent.containers.pulls import Progress, explain, is_lasting
 from rmctl.agent.containers.sockets import check_engine, list_sockets
 from rmctl.agent.errors import SettingsRefused
 
@@ -108,3 +108,40 @@ def test_a_refused_login_of_the_job_is_named_as_such(error: str):
         "not read this image"
     )
     assert explain("nginx:1.72", "manifest unknown", has_login=True) == "nginx:1.72: its registry has no such image"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "no matching manifest for linux/arm64/v8 in the manifest list entries",
+        "no matching manifest for linux/arm in the manifest list entries: no match for platform in manifest: not found",
+        'choosing image instance: no image found in manifest list for architecture arm64, variant "v8", OS linux',
+        'choosing image instance: no image found in image index for architecture "arm64", variant "v8", OS "linux"',
+    ],
+)
+def test_an_image_for_another_architecture_is_a_lasting_failure(error: str):
+    reason = "nginx:1: the image has no build for this node's CPU architecture"
+    assert (is_lasting(error), explain("nginx:1", error)) == (True, reason)
+
+
+def test_an_expired_login_is_a_lasting_failure():
+    error = "reading manifest 1 in shop.example/api: denied: Your authorization token has expired."
+    assert is_lasting(error)
+    assert explain("shop.example/api:1", error, has_login=True) == (
+        "shop.example/api:1: the job's container.login for shop.example has expired; set its secret again"
+    )
+    assert explain("shop.example/api:1", error) == (
+        "shop.example/api:1: the node's login for shop.example has expired; run `docker login shop.example` or "
+        "`podman login shop.example` on the node, as the user of its agent"
+    )
+
+
+@pytest.mark.parametrize(
+    ("error", "lasting"),
+    [
+        ("reading manifest 1 in shop.example/api: denied: User is not allowed to read this repository", True),
+        ("open /var/lib/x: permission denied: try again", False),
+    ],
+)
+def test_only_a_denial_by_the_registry_is_a_lasting_failure(error: str, *, lasting: bool):
+    assert is_lasting(error) == lasting

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.agent.containers.podman import translate_settings
 from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.order import Container
 from tests.unit.agent.orders import an_order
@@ -16,10 +17,15 @@ def test_a_container_gets_its_gpus_volumes_and_ports():
         volumes={"/data": "db", "/log": "/var/log"}, inner_ports={"8101/tcp": 80}, network="bridge", user="7"
     )
     order = an_order(image="nginx", ports=("8101/tcp", "53/udp"), container=chosen, devices=(GPU, "sdi-1"))
-    settings = settings_of(order, {"A": "b"}, ["/jobs/x:/rmctl"], "10.0.0.7")
+    settings = settings_of(order, {"A": "b"}, ["/jobs/x:/rmctl", "/sockets/x:/run/rmctl:ro"], "10.0.0.7")
     host = settings["HostConfig"]
     assert (settings["Env"], settings["User"]) == (["A=b"], "7")
-    assert host["Binds"] == ["/jobs/x:/rmctl", "ch-1.primary.encode.db:/data", "/var/log:/log"]
+    assert host["Binds"] == [
+        "/jobs/x:/rmctl:z",
+        "/sockets/x:/run/rmctl:ro,z",
+        "ch-1.primary.encode.db:/data",
+        "/var/log:/log",
+    ]
     assert host["PortBindings"] == {
         "80/tcp": [{"HostIp": "10.0.0.7", "HostPort": "8101"}],
         "53/udp": [{"HostIp": "10.0.0.7", "HostPort": "53"}],
@@ -38,4 +44,21 @@ def test_two_ports_of_the_node_lead_to_one_of_the_container():
     order = an_order(image="nginx", ports=("80/tcp", "8101/tcp"), container=Container(inner_ports={"8101/tcp": 80}))
     assert settings_of(order, {}, [], "localhost")["HostConfig"]["PortBindings"] == {
         "80/tcp": [{"HostIp": "", "HostPort": "80"}, {"HostIp": "", "HostPort": "8101"}]
+    }
+
+
+def test_a_container_with_a_memory_limit_gets_no_swap():
+    settings = settings_of(an_order(image="nginx", memory_mib=64, devices=(GPU,)), {}, [], "localhost")
+    limit = 64 * 1024 * 1024
+    assert (settings["HostConfig"]["Memory"], settings["HostConfig"]["MemorySwap"]) == (limit, limit)
+    assert translate_settings("i1", settings)["resource_limits"] == {"memory": {"limit": limit, "swap": limit}}
+
+
+def test_only_the_agents_own_paths_are_relabelled_for_selinux_in_podmans_api():
+    order = an_order(image="nginx", devices=(GPU,), container=Container(volumes={"/log": "/var/log:ro"}))
+    spec = translate_settings("i1", settings_of(order, {}, ["/jobs/x:/rmctl", "/sockets/x:/run/rmctl:ro"], "localhost"))
+    assert {mount["source"]: mount["options"] for mount in spec["mounts"]} == {
+        "/jobs/x": ["rbind", "z"],
+        "/sockets/x": ["rbind", "ro", "z"],
+        "/var/log": ["rbind", "ro"],
     }
