@@ -5,16 +5,23 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import re
 import shutil
+import stat
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
+
+import structlog
 
 from rmctl.agent.errors import NO_PROGRAM, InvalidSpec, Refusal
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
 from rmctl.resources.canonical_json import Document
 
 OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+MOUNT_ESCAPE = re.compile(rb"\\([0-7]{3})")
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -143,7 +150,7 @@ class Folder:
         return False
 
     def remove(self) -> None:
-        shutil.rmtree(self.path, ignore_errors=True)
+        remove_or_log(self.path)
 
 
 def open_folder(jobs: Path, name: str, path: str, field: str = "workingDir") -> int:
@@ -179,6 +186,50 @@ def _enter(folder: int, step: str) -> int:
     return os.open(step, OPEN, dir_fd=folder)
 
 
-def remove(jobs: Path, name: str) -> None:
-    """Delete the folder of a job. Symbolic links in it are not followed."""
-    shutil.rmtree(jobs / name, ignore_errors=True)
+def remove_or_log(path: Path) -> None:
+    """Remove a directory of the agent's own, where a failure must not stop the caller."""
+    try:
+        remove_tree(path)
+    except OSError as error:
+        log.error("cannot remove a directory", path=str(path), reason=str(error))
+
+
+def remove_tree(path: Path) -> None:
+    """Remove a path, if it exists, with everything below it. It follows no symbolic link and enters no mount.
+
+    Raises OSError; PermissionError means that only files of other users are left.
+    """
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+        return
+    if (mount := _find_mount(path)) is not None:
+        raise OSError(errno.EBUSY, f"a file system is mounted at {mount}; unmount it")
+    try:
+        shutil.rmtree(path, ignore_errors=True)
+        if path.exists():
+            _make_writable(path)
+            shutil.rmtree(path, ignore_errors=True)
+        if path.exists():
+            shutil.rmtree(path)  # raises the first error
+    except RecursionError as error:
+        raise OSError(errno.ELOOP, "its directories are nested too deeply") from error
+
+
+def _find_mount(path: Path) -> Path | None:
+    prefix = os.fsencode(path.resolve()) + b"/"
+    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+        mount = MOUNT_ESCAPE.sub(lambda digits: bytes([int(digits[1], 8)]), line.split(b" ")[4])
+        if (mount + b"/").startswith(prefix):
+            return Path(os.fsdecode(mount))
+    return None
+
+
+def _make_writable(path: Path) -> None:
+    """Programs leave read-only directories behind, such as Go's module cache."""
+    with suppress(OSError):
+        path.chmod(stat.S_IRWXU)
+    for parent, directories, _ in os.walk(path):
+        for directory in (Path(parent, name) for name in directories):
+            with suppress(OSError):
+                if not directory.is_symlink():
+                    directory.chmod(stat.S_IRWXU)

@@ -12,6 +12,7 @@ import anyio
 import structlog
 from anyio import to_thread
 
+from rmctl.agent.jobs.folders import remove_or_log
 from rmctl.agent.jobs.logs import LogFile, list_files
 from rmctl.agent.shim import output
 
@@ -43,7 +44,7 @@ def sweep(root: Path, space: int, alive: frozenset[str], now: float) -> None:
     for folder in folders:
         mark = folder / output.DELETED
         if mark.exists() and now - mark.stat().st_mtime > KEEP_DELETED_SECONDS:
-            shutil.rmtree(folder, ignore_errors=True)
+            remove_or_log(folder)
     disk, used = shutil.disk_usage(root), sum(path.stat().st_size for path in root.glob("*/*.log"))
     excess = max(used - space, int(disk.total * LEAST_FREE) - disk.free)
     if excess <= 0:

@@ -61,5 +61,5 @@ def test_a_folder_that_is_removed_takes_no_link_target_with_it(tmp_path: Path):
     (tmp_path / "kept").mkdir()
     (tmp_path / "kept" / "file").touch()
     (tmp_path / "jobs" / NAME / "link").symlink_to(tmp_path / "kept")
-    folders.remove(tmp_path / "jobs", NAME)
+    folders.remove_tree(tmp_path / "jobs" / NAME)
     assert (list((tmp_path / "jobs").iterdir()), (tmp_path / "kept" / "file").exists()) == ([], True)

@@ -1,0 +1,176 @@
+"""Removes the directory and the volumes of a deleted job. The supervisor decides when.
+
+Both are named after the job, so a new job of the same name would find whatever a failed removal leaves. These paths in
+the agent's data directory prevent that, also across restarts:
+
+    jobs/.deleted-N-NAME   the directory of a deleted job, until it is gone
+    deleted-volumes/NAME   exists until its volumes are gone; meanwhile no job of that name gets a volume
+"""
+
+from __future__ import annotations
+
+import itertools
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import anyio
+import structlog
+from anyio import to_thread
+
+from rmctl.agent.containers.engine import Engine, EngineError
+from rmctl.agent.containers.images import Images
+from rmctl.agent.containers.purge import purge
+from rmctl.agent.jobs import containers, folders
+from rmctl.agent.order import Order
+from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, sync_folder
+
+RETRY_SECONDS = 60.0
+DELETED_PREFIX = ".deleted-"
+MAX_NAME_LENGTH = 255
+
+log = structlog.get_logger()
+
+
+class JobData:
+    """`data` is the agent's data directory. Names are those of job directories."""
+
+    def __init__(self, data: Path, images: Images) -> None:
+        self._jobs = data / "jobs"
+        self._deleted_volumes = data / "deleted-volumes"
+        self._images = images
+        self._unreleased: dict[str, bool] = {}
+        """Deleted jobs whose data still has their name, with `has_volumes`. A restarted agent reports them again."""
+        self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
+        self._purging = anyio.Lock()
+
+    def list_names(self) -> list[str]:
+        """The jobs that have a directory on this node, without those that are being removed."""
+        return [path.name for path in _list(self._jobs) if not path.name.startswith(DELETED_PREFIX)]
+
+    async def remove(self, name: str, *, has_volumes: bool) -> str:
+        """Remove the data of a deleted job. Every failure is logged, and `watch` retries.
+
+        Returns the reason if the data is still within reach of a new job; `prepare` refuses to start one then.
+        `has_volumes` means that the job may have volumes even if no engine answers now.
+        """
+        async with self._lock(name):
+            self._unreleased[name] = has_volumes
+        return await self._try_to_release(name)
+
+    async def prepare(self, order: Order) -> None:
+        """Call before each start. Raises EngineError or OSError while the job would get a deleted job's data."""
+        name = order.folder_name
+        async with self._lock(name):
+            try:
+                await self._release(name)
+                if containers.named_volumes(order):
+                    await self._remove_marked_volumes(name)
+            except EngineError as error:
+                raise EngineError(f"cannot remove the volumes of a deleted job of the same name: {error}") from error
+            except OSError as error:
+                reason = f"cannot remove the directory of a deleted job of the same name: {error.strerror}"
+                raise OSError(error.errno, reason) from error
+
+    async def watch(self) -> None:
+        """Finish removals that failed or were interrupted, until cancelled."""
+        while True:
+            try:
+                await self.sweep()
+            except OSError as error:
+                log.error("cannot look for the data of deleted jobs", reason=str(error))
+            await anyio.sleep(RETRY_SECONDS)
+
+    async def sweep(self) -> None:
+        """Try each unfinished removal once."""
+        for name in list(self._unreleased):
+            await self._try_to_release(name)
+        for marker in await to_thread.run_sync(_list, self._deleted_volumes):
+            try:
+                async with self._lock(marker.name):
+                    await self._remove_marked_volumes(marker.name)
+            except EngineError as error:
+                _log_failure("volumes", marker.name, error)
+        for path in await to_thread.run_sync(_list, self._jobs):
+            if path.name.startswith(DELETED_PREFIX):
+                await self._try_to_remove_directory(path)
+
+    async def _try_to_release(self, name: str) -> str:
+        try:
+            async with self._lock(name):
+                renamed = await self._release(name)
+        except OSError as error:
+            _log_failure("directory", name, error)
+            return str(error)
+        if renamed is not None:
+            await self._try_to_remove_directory(renamed)
+        return ""
+
+    async def _release(self, name: str) -> Path | None:
+        """Free the name of a deleted job, if it is one. Returns the new path of its directory. Raises OSError.
+
+        The directory goes last: after a crash, it makes the agent report the job again.
+        """
+        if name not in self._unreleased:
+            return None
+        if self._unreleased[name] or self._images.version:
+            try:
+                await self._images.call(partial(_remove_volumes, name=name))
+            except EngineError as error:
+                _log_failure("volumes", name, error)
+                await to_thread.run_sync(self._mark_volumes, name)
+        renamed = await to_thread.run_sync(self._rename_directory, name)
+        del self._unreleased[name]
+        return renamed
+
+    def _mark_volumes(self, name: str) -> None:
+        self._deleted_volumes.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
+        (self._deleted_volumes / name).touch(PRIVATE_FILE)
+        sync_folder(self._deleted_volumes)
+
+    def _rename_directory(self, name: str) -> Path | None:
+        """It keeps its parent: moving a directory needs write access to it, which a container may have taken away."""
+        paths = (self._jobs / f"{DELETED_PREFIX}{number}-{name}"[:MAX_NAME_LENGTH] for number in itertools.count(1))
+        try:
+            return (self._jobs / name).rename(next(path for path in paths if not path.exists()))
+        except FileNotFoundError:
+            return None
+
+    async def _remove_marked_volumes(self, name: str) -> None:
+        marker = self._deleted_volumes / name
+        if marker.exists():
+            await self._images.call(partial(_remove_volumes, name=name))
+            marker.unlink()
+            await to_thread.run_sync(sync_folder, marker.parent)  # back after a power loss, it would take new volumes
+
+    async def _try_to_remove_directory(self, path: Path) -> None:
+        try:
+            async with self._lock(path.name):
+                await self._remove_directory(path)
+        except (EngineError, OSError) as error:
+            _log_failure("directory", path.name, error)
+
+    async def _remove_directory(self, path: Path) -> None:
+        try:
+            await to_thread.run_sync(folders.remove_tree, path)
+        except PermissionError:
+            if self._images.find_socket() is None:
+                raise
+            async with self._purging:
+                await self._images.call(partial(purge, directory=path))
+
+    def _lock(self, name: str) -> anyio.Lock:
+        return self._locks.setdefault(name, anyio.Lock())
+
+
+def _remove_volumes(engine: Engine, name: str) -> None:
+    for volume in engine.list_volumes(f"{containers.JOB}={name}"):
+        engine.remove_volume(volume)
+
+
+def _log_failure(part: str, name: str, error: Exception) -> None:
+    log.error("cannot remove the data of a deleted job; will retry", part=part, name=name, reason=str(error))
+
+
+def _list(directory: Path) -> list[Path]:
+    return sorted(directory.iterdir()) if directory.is_dir() else []
