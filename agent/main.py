@@ -147,6 +147,7 @@ class Agent:
                 watching.start_soon(log_and_contain, watch.run)
             await watching.start(self._images.watch)
             watching.start_soon(self._watch_folder)
+            watching.start_soon(self._supervisor.job_data.watch)
             space = self._settings.log_space_mib * 1024 * 1024
             watching.start_soon(log_and_contain, log_space.watch, self._supervisor.logs, space, self._supervisor.alive)
             await self._connection.run()

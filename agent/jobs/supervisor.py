@@ -24,6 +24,7 @@ from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, without_old_texts
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
+from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.job_files import masked
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.masking import Mask
@@ -86,6 +87,7 @@ class Supervisor:
         self._report = report
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
+        self.job_data = JobData(data, images)
         self._shares = shares
         """The folders of this node that containers may use."""
         self._by_id: dict[str, JobInstance] = {}
@@ -263,11 +265,9 @@ class Supervisor:
 
     def list_idle_folders(self) -> list[tuple[str, str, str]]:
         """Project, job and uid (empty if unknown) of the job folders without a running instance."""
-        if not self._jobs.is_dir():
-            return []
         alive = {instance.order.folder_name for instance in self.instances() if instance.facts.alive}
         uids = {instance.order.folder_name: instance.order.job_uid for instance in self.instances()}
-        names = sorted(path.name for path in self._jobs.iterdir())
+        names = self.job_data.list_names()
         return [(*job_of(name), uids.get(name, "")) for name in names if name not in alive]
 
     async def forget(self, project: str, job: str, uid: str) -> None:
@@ -276,6 +276,7 @@ class Supervisor:
         The job folder stays if a new job of the same name uses it.
         """
         name = folder_name(project or "default", job)
+        has_volumes = any(one.order.image for one in self.instances() if one.order.folder_name == name)
         for instance in [instance for instance in self.instances() if instance.order.folder_name == name]:
             if instance.order.instance in self._prepared:
                 await self.stop(instance.order.instance, STOPPED, 0)
@@ -285,9 +286,7 @@ class Supervisor:
                 await to_thread.run_sync(instance.folder.remove)
         async with self._folder(name):
             if not any(instance.order.folder_name == name for instance in self.instances()):
-                if self._images.version:
-                    await self._remove_volumes(name)
-                await to_thread.run_sync(folders.remove, self._jobs, name)
+                await self.job_data.remove(name, has_volumes=has_volumes)
                 await to_thread.run_sync(logs.mark_deleted, self.logs / name)
                 self._files.forget(name)
 
@@ -307,6 +306,7 @@ class Supervisor:
     async def _launch(self, instance: JobInstance, given: Prepared) -> Outcome:
         order, folder, env = instance.order, instance.folder, given.env
         inside = "." if order.image and order.working_dir.startswith("/") else order.working_dir
+        await self.job_data.prepare(order)
         cwd = await to_thread.run_sync(folders.open_folder, self._jobs, order.folder_name, inside)
         try:
             await to_thread.run_sync(folder.create, order.to_document())
@@ -405,19 +405,6 @@ class Supervisor:
                 if name not in self.orphans and (instance is None or not instance.facts.alive):
                     log.info("removing a container that was left behind", instance=name)
                     await self._images.call(partial(Engine.remove_container, name=name))
-
-    async def _remove_volumes(self, folder: str) -> None:
-        """Remove the volumes of a deleted job."""
-        label = f"{containers.JOB}={folder}"
-
-        def remove(engine: Engine) -> None:
-            for name in engine.list_volumes(label):
-                engine.remove_volume(name)
-
-        try:
-            await self._images.call(remove)
-        except EngineError as error:
-            log.warning("cannot remove the volumes of a deleted job", job=folder, reason=str(error))
 
     def _folder(self, name: str) -> Lock:
         """The lock for creating and removing a job's folder."""
