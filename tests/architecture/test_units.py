@@ -16,13 +16,18 @@ from rmctl.cli.commands.server import server
 from tests.architecture.tree import ROOT, project
 
 UNITS = ROOT / "cli" / "units"
+AGENT_USER = "rmctl-agent.service.d/user.conf"
 PROGRAM = "/usr/local/bin/rmctl"
 PAGE = (ROOT / "docs" / "services.md").read_text(encoding="utf-8")
 
 
 def service(name: str) -> dict[str, str]:
+    return settings(f"rmctl-{name}.service")
+
+
+def settings(file: str) -> dict[str, str]:
     """The settings of the Service section; none is given twice."""
-    text = (UNITS / f"rmctl-{name}.service").read_text(encoding="utf-8")
+    text = (UNITS / file).read_text(encoding="utf-8")
     section = text.partition("[Service]\n")[2].partition("\n[")[0]
     pairs = [line.partition("=") for line in section.splitlines() if line and not line.startswith("#")]
     found = {key: value for key, _, value in pairs}
@@ -60,21 +65,52 @@ def test_the_page_explains_lines_that_are_there() -> None:
     assert {key: unit.get(key) for key, _ in explained} == dict(explained)
 
 
+def test_the_page_creates_a_user_for_each_role_whose_home_its_unit_creates() -> None:
+    homes = {user: home for home, user in re.findall(r"useradd .*--home-dir (\S+) .* (\S+)$", PAGE, re.MULTILINE)}
+    units = (service("server"), settings(AGENT_USER))
+    assert homes == {unit["User"]: f"/var/lib/{unit['StateDirectory']}" for unit in units}
+    assert len({*homes.values(), f"/var/lib/{service('agent')['StateDirectory']}"}) == 3
+
+
+def test_the_unit_alone_keeps_the_user_of_existing_installations() -> None:
+    assert (service("agent")["User"], service("agent")["Group"]) == ("rmctl", "rmctl")
+
+
+@pytest.mark.parametrize("name", ["server", "agent"])
+def test_the_page_creates_the_environment_file_of_a_unit(name: str) -> None:
+    file = service(name)["EnvironmentFile"].removeprefix("-")
+    assert f"install -D -m 600 /dev/null {file}\n" in PAGE
+
+
 def test_the_wheel_puts_them_where_the_page_says() -> None:
     shared = project()["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
     assert shared == {"cli/units": "share/rmctl/systemd"}
     assert "share/rmctl/systemd" in PAGE
 
 
-def test_systemd_finds_nothing_wrong_where_it_is_at_hand(tmp_path: Path) -> None:
-    """With a program that is there, as the only thing that a checkout cannot have."""
-    for unit in UNITS.glob("*.service"):
-        assert PROGRAM in unit.read_text(encoding="utf-8")
-        copy = tmp_path / unit.name
-        copy.write_text(unit.read_text(encoding="utf-8").replace(PROGRAM, "/bin/true"), encoding="utf-8")
-        verify = shutil.which("systemd-analyze")
-        if verify is not None:
-            ran = subprocess.run([verify, "verify", copy], capture_output=True, text=True, check=False)
-            # an older systemd passes over what it does not know
-            told = [line for line in ran.stderr.splitlines() if "'DelegateSubgroup'" not in line]
-            assert (ran.returncode, told) == (0, [])
+@pytest.mark.needs("systemd-analyze")
+@pytest.mark.parametrize(("name", "with_drop_in"), [("server", False), ("agent", False), ("agent", True)])
+def test_systemd_accepts_the_unit(tmp_path: Path, name: str, *, with_drop_in: bool) -> None:
+    assert verify(install(tmp_path, name, with_drop_in=with_drop_in)) == (0, [])
+
+
+@pytest.mark.needs("systemd-analyze")
+def test_systemd_would_notice_a_mistake_in_the_drop_in(tmp_path: Path) -> None:
+    unit = install(tmp_path, "agent", with_drop_in=True)
+    (tmp_path / AGENT_USER).write_text("[Service]\nUsr=rmctl-agent\n", encoding="utf-8")
+    assert ["'Usr'" in line for line in verify(unit)[1]] == [True]
+
+
+def install(directory: Path, name: str, *, with_drop_in: bool) -> Path:
+    """Copy a unit, with a program that exists on this machine."""
+    unit = directory / f"rmctl-{name}.service"
+    unit.write_text((UNITS / unit.name).read_text(encoding="utf-8").replace(PROGRAM, "/bin/true"), encoding="utf-8")
+    if with_drop_in:
+        shutil.copytree(UNITS / f"{unit.name}.d", directory / f"{unit.name}.d")
+    return unit
+
+
+def verify(unit: Path) -> tuple[int, list[str]]:
+    """The exit code and complaints of systemd. Before version 254 it warns about DelegateSubgroup, and ignores it."""
+    ran = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+    return ran.returncode, [line for line in ran.stderr.splitlines() if "'DelegateSubgroup'" not in line]
