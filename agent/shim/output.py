@@ -44,8 +44,8 @@ class Writer:
         self._instance = instance
         self._folder: str = order["folder"]
         self._keep: int = order["keep"]
-        self._most = min(FILE_BYTES, self._keep // FILES)
-        self._rotate_from = self._most - self._most // LINE_RESERVE_DIVISOR
+        self._most: int = min(FILE_BYTES, self._keep // FILES)
+        self._rotate_from: int = self._most - self._most // LINE_RESERVE_DIVISOR
         self._at_line_end = True
         self._facts: dict[str, Any] = order["facts"]
         self._secrets = SecretFilter(text.encode("utf-8", "surrogateescape") for text in order["secrets"])

@@ -23,11 +23,13 @@ from tests.unit.agent.orders import an_order
 KILLED = {"Running": False, "ExitCode": 137}
 
 
-def a_runner(folder: Path) -> Runner:
-    settings: dict[str, Any] = {"HostConfig": {"Memory": 64 * 1024 * 1024}}
+def a_runner(folder: Path, volumes: tuple[str, ...] = ()) -> Runner:
+    binds = ["/shared:/shared", *(f"{volume}:/{volume}" for volume in volumes)]
+    settings: dict[str, Any] = {"HostConfig": {"Memory": 64 * 1024 * 1024, "Binds": binds}}
+    labels = {volume: {} for volume in volumes}
     names = {name: str(folder / f"{name}.json") for name in ("started", "reason")}
     return Runner(
-        {"socket": str(folder / "s"), "name": "i1", "grace": 1, "volumes": {}, "container": settings, **names}
+        {"socket": str(folder / "s"), "name": "i1", "grace": 1, "volumes": labels, "container": settings, **names}
     )
 
 
@@ -79,6 +81,16 @@ def test_a_repeated_start_does_not_run_a_container_again_that_has_ended(tmp_path
     docker.ended.set()
     with served(docker, tmp_path / "s"):
         assert (a_runner(tmp_path).run(), "POST start" in docker.calls) == (3, False)
+
+
+def test_a_volume_but_no_shared_directory_changes_its_owner_before_the_start(tmp_path: Path) -> None:
+    docker = FakeDocker()
+    docker.user, docker.containers["i1"] = "1000", {"Status": "created"}
+    docker.ended.set()
+    with served(docker, tmp_path / "s"):
+        docker.dies_with = {"Running": False, "Status": "exited", "ExitCode": 0}
+        a_runner(tmp_path, ("data",)).run()
+    assert [call for call in docker.calls if call in ("PUT archive", "POST start")] == ["PUT archive", "POST start"]
 
 
 def test_a_stop_waits_for_the_engine(tmp_path: Path) -> None:

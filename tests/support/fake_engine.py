@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tarfile
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +11,8 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingMixIn, UnixStreamServer
 from typing import Any
+
+from rmctl.agent.containers.volumes import archive_of
 
 UPGRADED = 101
 
@@ -25,6 +28,8 @@ class FakeDocker:
         """Set once somebody follows the output of a container."""
         self._started = threading.Event()
         self.calls: list[str] = []
+        self.user = ""
+        """That of every container. Its volumes are empty and belong to root."""
         self.dies_with = {"Running": False, "ExitCode": 0}
 
     def run(self, name: str) -> None:
@@ -46,7 +51,7 @@ class FakeDocker:
             case "GET info":
                 return 200, {"LiveRestoreEnabled": self.live_restore}
             case "GET json" if name in self.containers:
-                return 200, {"State": self.containers[name]}
+                return 200, {"State": self.containers[name], "Config": {"User": self.user}}
             case "POST create":
                 return 201, {"Id": "c1"}
             case "POST start":
@@ -57,7 +62,11 @@ class FakeDocker:
                 if name in self.containers:
                     self._started.set()
                 return UPGRADED, None
-            case "GET logs":
+            case "GET archive":
+                volume = tarfile.TarInfo("volume")
+                volume.type = tarfile.DIRTYPE
+                return 200, archive_of(volume)
+            case "GET logs" | "PUT archive":
                 return 200, None
             case "POST kill" if name in self.containers:
                 return 204, None
@@ -88,7 +97,9 @@ def served(docker: FakeDocker, path: Path) -> Iterator[None]:
             if closed.is_set():
                 self.close_connection = True
                 return
-            body = b"" if document is None else json.dumps(document).encode()
+            body = (
+                b"" if document is None else document if isinstance(document, bytes) else json.dumps(document).encode()
+            )
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
@@ -98,7 +109,7 @@ def served(docker: FakeDocker, path: Path) -> Iterator[None]:
                 docker.run(target.split("/")[2])
                 self.close_connection = True
 
-        do_GET = do_POST = do_DELETE = _answer  # noqa: N815
+        do_GET = do_POST = do_PUT = do_DELETE = _answer  # noqa: N815
 
         def log_message(self, *_: object) -> None:
             """Keep quiet."""
