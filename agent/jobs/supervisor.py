@@ -25,6 +25,7 @@ from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, witho
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
 from rmctl.agent.jobs.instance_table import InstanceTable
+from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.job_files import masked
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
@@ -93,6 +94,7 @@ class Supervisor:
         self._report = report
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
+        self.job_data = JobData(data, images)
         self._shares = shares
         """The folders of this node that containers may use."""
         self._table = InstanceTable()
@@ -306,7 +308,7 @@ class Supervisor:
         """Project, job and uid (empty if unknown) of every job that has data on this node."""
         names = set(self._table.list_directories())
         with suppress(OSError):
-            names.update(path.name for path in self._jobs.iterdir())
+            names.update(self.job_data.list_names())
         return [(*job_of(name), uid) for name in sorted(names) for uid in sorted(self._table.owners(name)) or [""]]
 
     async def forget(self, project: str, job: str, uid: str) -> Applied | Deferred:
@@ -322,28 +324,14 @@ class Supervisor:
             await instance.ended.wait()
         async with self._folder(name):
             if set(self._table.in_directory(name)) <= set(deleted):
-                problem = await self._remove_data(name, has_volumes=any(one.order.image for one in deleted))
+                problem = await self.job_data.remove(name, has_volumes=any(one.order.image for one in deleted))
                 if problem:
-                    log.warning("cannot remove the data of a deleted job; retrying later", job=name, reason=problem)
                     return Deferred(f"cannot remove the data of the deleted job {job}: {problem}", RETRY_SECONDS)
+                await to_thread.run_sync(logs.mark_deleted, self.logs / name)
+                self._files.forget(name)
             for instance in deleted:
                 await self._remove(instance)
         return Applied()
-
-    async def _remove_data(self, name: str, *, has_volumes: bool) -> str:
-        """Remove a job's volumes and directory. Returns the reason if something is left."""
-        try:
-            if has_volumes or self._images.version:
-                await self._remove_volumes(name)
-        except EngineError as error:
-            if has_volumes:
-                return str(error)
-        await to_thread.run_sync(folders.remove, self._jobs, name)
-        if await to_thread.run_sync(os.path.lexists, self._jobs / name):
-            return f"{self._jobs / name} has files that the agent cannot delete"
-        await to_thread.run_sync(logs.mark_deleted, self.logs / name)
-        self._files.forget(name)
-        return ""
 
     async def _remove_predecessors(self, order: Order) -> Deferred | None:
         """Remove what deleted jobs of the same name have left, so that a new job starts without their data."""
@@ -390,6 +378,7 @@ class Supervisor:
     async def _launch(self, instance: JobInstance, given: Prepared) -> Outcome:
         order, folder, env = instance.order, instance.folder, given.env
         inside = "." if order.image and order.working_dir.startswith("/") else order.working_dir
+        await self.job_data.prepare(order)
         cwd = await to_thread.run_sync(folders.open_folder, self._jobs, order.folder_name, inside)
         try:
             await to_thread.run_sync(folder.create, order.to_document())
@@ -488,16 +477,6 @@ class Supervisor:
                 if name not in self.orphans and (instance is None or not instance.facts.alive):
                     log.info("removing a container that was left behind", instance=name)
                     await self._images.call(partial(Engine.remove_container, name=name))
-
-    async def _remove_volumes(self, folder: str) -> None:
-        """Remove the volumes of a deleted job. Raises EngineError."""
-        label = f"{containers.JOB}={folder}"
-
-        def remove(engine: Engine) -> None:
-            for name in engine.list_volumes(label):
-                engine.remove_volume(name)
-
-        await self._images.call(remove)
 
     def _folder(self, name: str) -> Lock:
         """The lock for creating and removing a job's folder."""

@@ -165,7 +165,8 @@ async def test_a_new_job_waits_until_a_deleted_one_of_its_name_has_stopped(tmp_p
 
 
 async def test_data_that_cannot_be_removed_is_remembered_and_blocks_a_new_job(tmp_path: Path) -> None:
-    """A container has run, and its engine, which holds the volumes, is away."""
+    """A container has run, and its engine, which holds the volumes, is away. Their removal cannot be recorded."""
+    (tmp_path / "deleted-volumes").touch()
     folder = Folder(tmp_path / "instances" / "old-1-1")
     folder.create(an_order(job_uid="old", instance="old-1-1", image="db:1").to_document())
     (folder.path / "job.json").write_text('{"pid": 0, "start_time": 1, "at": 1, "started": 1}')
