@@ -162,14 +162,8 @@ class AgentFacts:
         with self._store.read() as tx:
             return find_stale_folders(tx, folders)
 
-    def hurry(self, node: str) -> None:
-        """Make effects due now that wait for this node, or whose outcome on it is unknown. Raises StreamMoved."""
-        (error,) = self.hurry_all([node])
-        if error is not None:
-            raise error
-
     def hurry_all(self, names: Sequence[str]) -> list[BaseException | None]:
-        """Like `hurry` for each node, in one write. Returns the error of each."""
+        """Retry the effects that await these nodes, or whose outcome is unknown. Returns each node's error."""
         return [one.error for one in self._store.write_all([partial(_hurry, node=name) for name in names])]
 
     def disconnected(self, node: str) -> None:

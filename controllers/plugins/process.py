@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
@@ -41,8 +42,7 @@ class Child:
             alive, life = os.pipe()
             given.callback(os.close, alive)
             self._life = kept.enter_context(os.fdopen(life, "wb", buffering=0))
-            self._mark = os.memfd_create("rmctl-plugins")
-            kept.callback(os.close, self._mark)
+            self._mark = kept.enter_context(tempfile.TemporaryFile(prefix="rmctl-plugins-")).fileno()
             self._popen = _start((theirs.fileno(), alive, self._mark), memory_bytes, files)
             self._ended = kept.pop_all()
         self._channel = Channel(self._end)

@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from signal import Signals
 from typing import Literal
 
-from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
@@ -189,20 +188,6 @@ class ReadOutput:
 
 
 Command = StartJob | StartPrepared | StopJob | ForgetJob | ExecJob | Handover | WriteFiles | PullImage | ReadOutput
-
-
-def start_request(
-    *, project: str, job: str, job_uid: str, instance: str, instance_key: str, attempt: int, spec: JobSpec
-) -> Document:
-    return {
-        "project": project,
-        "job": job,
-        "jobUid": job_uid,
-        "instance": instance,
-        "instanceKey": instance_key,
-        "attempt": attempt,
-        "spec": spec.model_dump(mode="json", by_alias=True, exclude_defaults=True),
-    }
 
 
 def start_of(

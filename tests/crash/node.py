@@ -16,6 +16,7 @@ from rmctl.store import effects
 from rmctl.store.store import Store
 from tests.crash.outside import Outside
 from tests.simulation.scheduler import Scheduler
+from tests.support.agent_facts import hurry
 
 HEARTBEAT_SECONDS = 5.0
 LATENCY_SECONDS = 0.05
@@ -96,7 +97,7 @@ class Agent:
         )
         self._outside.acknowledged(self.name, seq)
         self._connections.register(self.name, self)
-        facts.hurry(self.name)
+        hurry(facts, self.name)
 
     def _carry_out(self, command: Command, facts: AgentFacts) -> None:
         """Execute a command. The command and its answer take a moment to arrive."""
@@ -109,4 +110,4 @@ class Agent:
         answer = self._outside.carry_out(self.name, command, self._clock.now)
         self._clock.sleep(LATENCY_SECONDS)
         if not self._connections.settle(self.name, command.effect, answer):
-            facts.hurry(self.name)
+            hurry(facts, self.name)

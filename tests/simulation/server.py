@@ -25,6 +25,7 @@ from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
 from tests.simulation.scheduler import SimSignal, Turn
+from tests.support.agent_facts import hurry
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -155,7 +156,7 @@ class SimServer:
                     return
                 self.connections.register(name, session)
                 session.send_down(welcome)
-                self.facts.hurry(name)
+                hurry(self.facts, name)
             while (message := self._next(session, QUIET_HEARTBEATS * HEARTBEAT_SECONDS)) is not None:
                 self._take(message, name, session)
         except StoreError:
@@ -198,7 +199,7 @@ class SimServer:
                     session.deliver(end)
             case Result(effect=effect, answer=answer):
                 if not self.connections.settle(name, effect, answer):
-                    self.facts.hurry(name)
+                    hurry(self.facts, name)
 
 
 def capped(instance: Any, now: float) -> Any:

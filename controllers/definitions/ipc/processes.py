@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -142,12 +141,14 @@ class Process:
 
     def _wait_for_exit(self, seconds: float) -> None:
         """Wait for it to exit without reaping it, so that its pid stays reserved."""
-        with suppress(ProcessLookupError):
-            descriptor = os.pidfd_open(self.pid)
-            try:
-                select.select([descriptor], [], [], seconds)
-            finally:
-                os.close(descriptor)
+
+        def wait() -> None:
+            with suppress(ChildProcessError):
+                os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
+
+        waiter = threading.Thread(target=wait, name="runner-exit", daemon=True)  # some builds of Python lack pidfds
+        waiter.start()
+        waiter.join(seconds)
 
     def interrupt(self) -> None:
         """Send SIGTERM, and SIGKILL after the grace period, without waiting. Its caller sees the closed connection."""

@@ -18,7 +18,6 @@ from rmctl.controllers.providers.agent_commands import (
     StartJob,
     StartPrepared,
     StopJob,
-    start_request,
 )
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -38,15 +37,15 @@ START = EffectRecord(
     target="node-a",
     generation=1,
     fingerprint="f",
-    request=start_request(
-        project="default",
-        job="b.primary.web",
-        job_uid="u",
-        instance="i",
-        instance_key="primary",
-        attempt=1,
-        spec=SPEC,
-    ),
+    request={
+        "project": "default",
+        "job": "b.primary.web",
+        "jobUid": "u",
+        "instance": "i",
+        "instanceKey": "primary",
+        "attempt": 1,
+        "spec": SPEC.model_dump(mode="json", by_alias=True, exclude_defaults=True),
+    },
     state="pending",
     attempts=1,
     created_at=0.0,
