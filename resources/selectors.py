@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -154,7 +155,10 @@ def valid_expression(key: str, operator: Operator, values: Iterable[Any]) -> Exp
             return Expression(key, operator, tuple(map(spelling, given)))
     if len(given) != 1 or number(given[0]) is None:
         raise ValueError(f"{operator} takes exactly one number")
-    return Expression(key, operator, (_as_number(given[0]),))
+    bound = _as_number(given[0])
+    if math.isinf(bound):
+        raise ValueError(f'"{given[0]}" is out of range: use a number between -1e308 and 1e308')
+    return Expression(key, operator, (bound,))
 
 
 def formatted(selector: Selector) -> str:

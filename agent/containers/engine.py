@@ -31,6 +31,8 @@ UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
 FRAME = struct.Struct(">B3xI")
 """Before each piece of output: whether it is of stdout or stderr, and its length."""
+MAX_READ_BYTES = 1024 * 1024
+"""A read allocates what it asks for, and a damaged frame header can claim 4 GiB."""
 
 
 class Image(NamedTuple):
@@ -316,7 +318,9 @@ class Engine:
         try:
             while len(head := answer.read(FRAME.size)) == FRAME.size:
                 stream, length = FRAME.unpack(head)
-                yield stream, answer.read(length)
+                while length and (data := answer.read(min(length, MAX_READ_BYTES))):
+                    length -= len(data)
+                    yield stream, data
         except (OSError, HTTPException) as error:
             raise self._lost(error) from error
 
