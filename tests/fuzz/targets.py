@@ -139,10 +139,10 @@ def check_selector(data: bytes) -> None:
 def check_handover(data: bytes) -> None:
     """Chunking does not change a job's lines, and each line yields a storable text or an error that can be sent.
 
-    The first four bytes are chunk sizes. The byte 0xff stands for a long run, to reach the limits of lines and texts.
+    The first four bytes are chunk sizes. <LINE> and <TEXT> stand for long runs, to reach the size limits.
     """
     run = b"x" * (handover.MAX_LINE_BYTES // 2 - 1)
-    sizes, stream = data[:4], data[4:].replace(b"\xff", run, 5).replace(b"\xfe", b"x" * (MAX_HANDOVER_BYTES - 1), 2)
+    sizes, stream = data[:4], data[4:].replace(b"<LINE>", run, 5).replace(b"<TEXT>", b"x" * (MAX_HANDOVER_BYTES - 1), 2)
     expected = [line if len(line) <= handover.MAX_LINE_BYTES else None for line in stream.split(b"\n")[:-1]]
     assert _handover_lines(_chunks(stream, sizes, scale=1 + len(stream) // 2048)) == expected
     for line in expected[:8]:
@@ -260,7 +260,7 @@ TARGETS = {
         check_handover,
         (
             b'\1\7\0\x40{"type": "ready", "payload": "\\u00e9"}\n{"type": "started"}\n',
-            b'\x80\1\2\3{"type": "paused", "position": "\xfe7"}\n\xff\xff..\n{"type": "applied"}\n',
+            b'\x80\1\2\3{"type": "paused", "position": "<TEXT>7"}\n<LINE><LINE>..\n{"type": "applied"}\n',
         ),
         (b'"type"', b'"payload"', b'"position"', b"\\ud800", b"\\u0000", b"null", b"NaN", b"[[[[[[[[", b"\n"),
     ),
