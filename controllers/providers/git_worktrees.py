@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.effect import Absent, Applied, Rejected
 
@@ -158,24 +160,35 @@ def _delete(path: Path) -> None:
         shutil.rmtree(path)
 
 
-def _git(folder: str, *words: str, login: Login | None = None) -> GitResult:
+def _git(folder: str, *words: str, login: Login | None = None, seconds: float = GIT_SECONDS) -> GitResult:
     """Run git once, without a shell, prompts and hooks, and for a limited time."""
     try:
-        ran = subprocess.run(
+        git = subprocess.Popen(
             ["git", "-C", folder, *words],
             stdin=subprocess.DEVNULL,
-            capture_output=True,
-            check=False,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
             env=_environment(os.environ, folder, login),
-            timeout=GIT_SECONDS,
         )
-    except subprocess.TimeoutExpired:
-        return GitResult(-1, "", f"took longer than {format_duration(GIT_SECONDS)}")
     except OSError as error:
         return GitResult(-1, "", f"git cannot be started: {error.strerror}")
-    return GitResult(
-        ran.returncode, ran.stdout.decode(errors="replace").rstrip("\n"), _words(ran.stderr, ran.returncode)
-    )
+    with git:
+        try:
+            out, errors = git.communicate(timeout=seconds)
+        except subprocess.TimeoutExpired:
+            return GitResult(-1, "", f"took longer than {format_duration(seconds)}")
+        finally:
+            if git.returncode is None:
+                _kill_tree(git.pid)
+    return GitResult(git.returncode, out.decode(errors="replace").rstrip("\n"), _words(errors, git.returncode))
+
+
+def _kill_tree(pid: int) -> None:
+    """Git's remote helper owns the connection, and would outlive git for as long as the server stalls."""
+    git = psutil.Process(pid)
+    for process in (git, *git.children(recursive=True)):
+        with suppress(psutil.Error):
+            process.kill()
 
 
 def _words(errors: bytes, code: int) -> str:

@@ -8,15 +8,19 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
+import anyio
 import gidgethub
 import httpx
 from gidgethub.httpx import GitHubAPI
 
 from rmctl.controllers.runtime.environment import Threads
+from rmctl.resources.durations import format_duration
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 
 API = "https://api.github.com"
 CONNECT_SECONDS, READ_SECONDS = 5.0, 20.0
+DEADLINE_SECONDS = 60.0
+"""For a whole request. The timeouts of httpx apply to each read, so a response that trickles in never hits them."""
 LEAST_WAIT_SECONDS, UNTOLD_WAIT_SECONDS, MOST_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 LIMIT_WORDS = (b"rate limit", b"abuse detection")
@@ -62,13 +66,19 @@ class Checks:
 class Client(GitHubAPI):
     """Recognises every kind of rate limit, and follows redirects of renamed repositories."""
 
+    deadline_seconds = DEADLINE_SECONDS
+
     async def _request(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes = b""
     ) -> tuple[int, Mapping[str, str], bytes]:
-        status, received, answer = await super()._request(method, url, headers, body)
-        target = urljoin(url, str(received.get("location", "")))
-        if status in REDIRECTS and urlsplit(target)[:2] == urlsplit(url)[:2]:
-            status, received, answer = await super()._request(method, target, headers, body)
+        try:
+            with anyio.fail_after(self.deadline_seconds):
+                status, received, answer = await super()._request(method, url, headers, body)
+                target = urljoin(url, str(received.get("location", "")))
+                if status in REDIRECTS and urlsplit(target)[:2] == urlsplit(url)[:2]:
+                    status, received, answer = await super()._request(method, target, headers, body)
+        except TimeoutError:
+            raise httpx.ReadTimeout(f"no complete response within {format_duration(self.deadline_seconds)}") from None
         text = answer.lower()
         named = "retry-after" in received or any(words in text for words in LIMIT_WORDS)
         if status == 429 or (status == 403 and (named or received.get("x-ratelimit-remaining") == "0")):
@@ -240,8 +250,12 @@ def site(api: str) -> str:
 
 
 @asynccontextmanager
-async def connected(token: str | None, api: str = API) -> AsyncIterator[GitHub]:
+async def connected(
+    token: str | None, api: str = API, deadline_seconds: float = DEADLINE_SECONDS
+) -> AsyncIterator[GitHub]:
     """A client for one pass."""
     timeout = httpx.Timeout(READ_SECONDS, connect=CONNECT_SECONDS)
     async with httpx.AsyncClient(timeout=timeout, follow_redirects=False, trust_env=False) as client:
-        yield GitHub(Client(client, "rmctl", oauth_token=token, cache=_seen, base_url=api))
+        github = Client(client, "rmctl", oauth_token=token, cache=_seen, base_url=api)
+        github.deadline_seconds = deadline_seconds
+        yield GitHub(github)
