@@ -228,8 +228,19 @@ def _with_conditions(
         }
     )
     stalled = _stalled(service, status, problem)
-    ready = _ready(service, status, stalled, stopped=len(jobs) - len(nodes))
-    return status.model_copy(update={"conditions": (ready,) if stalled is None else (ready, stalled)})
+    looping = _crash_looping(down, len(nodes))
+    ready = _ready(service, status, stalled, stopped=len(jobs) - len(nodes), looping=looping is not None)
+    return status.model_copy(update={"conditions": tuple(one for one in (ready, stalled, looping) if one is not None)})
+
+
+def _crash_looping(down: Sequence[tuple[str, Job | None]], desired: int) -> Condition | None:
+    for_nodes = ((name, conditions.find(job.status.conditions, "CrashLooping")) for name, job in down if job)
+    looping = [name for name, found in for_nodes if found is not None and found.status == "True"]
+    if not looping:
+        return None
+    return condition(
+        "CrashLooping", True, "RepeatedExit", f"is crashing on {len(looping)} of {counted(desired, 'node')}"
+    )
 
 
 def _stalled(service: NodeService, status: NodeServiceStatus, problem: str) -> Condition | None:
@@ -240,7 +251,9 @@ def _stalled(service: NodeService, status: NodeServiceStatus, problem: str) -> C
     return None
 
 
-def _ready(service: NodeService, status: NodeServiceStatus, stalled: Condition | None, *, stopped: int) -> Condition:
+def _ready(
+    service: NodeService, status: NodeServiceStatus, stalled: Condition | None, *, stopped: int, looping: bool
+) -> Condition:
     desired, running = status.desired, status.running
     if stalled is not None and stalled.reason == "InvalidSpec":
         return condition("Ready", False, "InvalidSpec", stalled.message)
@@ -252,7 +265,8 @@ def _ready(service: NodeService, status: NodeServiceStatus, stalled: Condition |
         left = f"; {counted(kept, 'node')} left as before" if kept > 0 else ""
         return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{left}")
     if running < desired:
-        return condition("Ready", False, "Starting", f"{running} of {counted(desired, 'node')}{first}{more}")
+        reason = "CrashLooping" if looping else "Starting"
+        return condition("Ready", False, reason, f"{running} of {counted(desired, 'node')}{first}{more}")
     if status.updated < desired:
         return condition("Ready", False, "RollingOut", f"{status.updated} of {counted(desired, 'node')} updated")
     if stopped:

@@ -1,7 +1,8 @@
-"""Delivers the messages of alerts: by mail, and to web hooks."""
+"""Delivers the messages of alerts: by mail, and to webhooks."""
 
 from __future__ import annotations
 
+import base64
 import http.client
 import ipaddress
 import json
@@ -9,22 +10,33 @@ import smtplib
 import socket
 import ssl
 import string
+import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from email.message import EmailMessage
 from email.utils import formatdate
+from queue import Empty, SimpleQueue
 from types import MappingProxyType
-from urllib.parse import SplitResult, quote, urlsplit
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
+from weakref import WeakValueDictionary
+
+import structlog
 
 from rmctl.controllers.message_requests import PROVIDER, SEND
+from rmctl.controllers.providers.hook_formats import ROUTING_KEY_LENGTH, BadRoutingKey, requests_for
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.alert import mail_recipients
 from rmctl.resources.records.effect import Absent, Answer, Applied, Deferred, EffectRecord, Observation, Rejected
 from rmctl.store.environment import Environment
 
-TIMEOUT_SECONDS = 15.0
+log = structlog.get_logger("rmctl.effect")
+DEADLINE_SECONDS = 30.0
+"""For a whole attempt: name resolution, connecting, TLS, and all requests and responses."""
+CONNECT_SECONDS = 15.0
 FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS = 5.0, 600.0
 GIVE_UP_SECONDS = 3600.0
 NO_MAIL = "the server has no [mail] settings"
@@ -54,31 +66,99 @@ class MailServer:
     security: str = "starttls"
 
 
+class Attempt:
+    """One try to deliver a message. Another thread can end it, which interrupts any read or write on its socket."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._ended = False
+        self._sockets: list[socket.socket] = []
+
+    def connect(self, addresses: Sequence[str], port: int) -> socket.socket:
+        """Raises OSError, also if the attempt has ended."""
+        connection = connect_to_first(addresses, port)
+        connection.settimeout(None)
+        with self._lock:
+            if self._ended:
+                connection.close()
+                raise TimeoutError
+            self._sockets.append(connection.dup())  # TLS takes over the descriptor of the original
+        return connection
+
+    def end(self) -> bool:
+        """True for the first caller only, who reports the outcome."""
+        with self._lock:
+            first, self._ended = not self._ended, True
+            while self._sockets:
+                with self._sockets.pop() as connection, suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
+        return first
+
+
 class MessageDriver:
-    """Tries each message for an hour. A message can arrive twice, with the same id, if the answer to it was lost."""
+    """Tries each message for an hour. A message can arrive twice, with the same id, if the answer to it was lost.
+
+    Each attempt has its own thread, so a slow destination delays no other, and is ended after `answer_seconds`.
+    """
 
     provider = PROVIDER
     creates = frozenset({SEND})
     safe: Mapping[str, Safety] = MappingProxyType({SEND: "token"})
     """Both a mail and a call carry the id of the effect, by which a receiver knows the second one."""
 
-    def __init__(self, environment: Environment, secrets: Secrets, mail: MailServer | None = None) -> None:
+    def __init__(
+        self,
+        environment: Environment,
+        secrets: Secrets,
+        mail: MailServer | None = None,
+        answer_seconds: float = DEADLINE_SECONDS,
+    ) -> None:
+        self.answer_seconds = answer_seconds
         self._environment = environment
         self._secrets = secrets
         self._mail = mail
+        self._attempts: WeakValueDictionary[str, Attempt] = WeakValueDictionary()
+        """By effect id, for as long as the attempt's thread runs."""
 
     def observe(self, effect: EffectRecord, reader: Reader) -> Observation:  # noqa: ARG002  nobody can be asked
         return Absent()
 
     def apply(self, effect: EffectRecord) -> Answer:
-        request, to = effect.request, effect.request["to"]
+        answers: SimpleQueue[Answer] = SimpleQueue()
+        self.post(effect, answers.put)
+        try:
+            return answers.get(timeout=self.answer_seconds)
+        except Empty:
+            return self.give_up(effect) or answers.get()
+
+    def post(self, effect: EffectRecord, answered: Callable[[Answer], None]) -> None:
+        attempt = self._attempts[effect.id] = Attempt()
+
+        def run() -> None:
+            answer = self._deliver(effect, attempt)
+            if attempt.end():
+                answered(answer)
+
+        self._environment.spawn(f"{PROVIDER}-{effect.key}", run)
+
+    def give_up(self, effect: EffectRecord) -> Answer | None:
+        attempt = self._attempts.get(effect.id)
+        if attempt is None or not attempt.end():
+            return None
+        return self._failed(effect, f"no complete response within {format_duration(self.answer_seconds)}")
+
+    def _deliver(self, effect: EffectRecord, attempt: Attempt) -> Answer:
+        to = effect.request["to"]
         try:
             if "mail" in to:
-                self._send_mail(effect, to["mail"])
+                self._send_mail(effect, to["mail"], attempt)
             else:
-                self._call(effect.id, request["project"], to["url"], request)
+                self._call(effect, to, attempt)
         except (Undelivered, OSError, smtplib.SMTPException, http.client.HTTPException) as error:
             return self._failed(effect, _reason(error))
+        except Exception as error:  # the environment would restart the task, and send the message again
+            log.exception("sending a message failed", effect=effect.id)
+            return self._failed(effect, f"internal error: {type(error).__name__}")
         return Applied(effect.id)
 
     def _failed(self, effect: EffectRecord, reason: str) -> Answer:
@@ -87,26 +167,17 @@ class MessageDriver:
         pause = FIRST_RETRY_SECONDS * 2 ** min(effect.attempts - 1, 10)
         return Deferred(reason, min(pause, LONGEST_RETRY_SECONDS))
 
-    def _send_mail(self, effect: EffectRecord, address: str) -> None:
-        server, request = self._mail, effect.request
+    def _send_mail(self, effect: EffectRecord, address: str, attempt: Attempt) -> None:
+        server, recipients = self._mail, mail_recipients(address)
         if server is None:
             raise Undelivered(NO_MAIL)
-        message = EmailMessage()
-        message["From"], message["To"], message["Subject"] = server.sender, address, request["subject"]
-        message["Message-ID"] = f"<{effect.id.replace(':', '.').replace('/', '.')}@rmctl>"
-        message["Date"] = formatdate(effect.created_at, usegmt=True)
-        message["Auto-Submitted"] = "auto-generated"
-        message.set_content(request["text"] + "\n")
+        if not recipients:
+            raise Undelivered("this is not a mail address; expected NAME@DOMAIN")
         encrypted = server.security == "tls"
-        context = ssl.create_default_context()
-        with (
-            smtplib.SMTP_SSL(server.host, server.port, timeout=TIMEOUT_SECONDS, context=context)
-            if encrypted
-            else smtplib.SMTP(server.host, server.port, timeout=TIMEOUT_SECONDS)
-        ) as session:
+        with closing(MailSession(server, attempt)) as session:
             session.ehlo()
             if server.security == "starttls" and session.has_extn("starttls"):
-                session.starttls(context=context)
+                session.starttls(context=ssl.create_default_context())
                 session.ehlo()
                 encrypted = True
             if server.password is not None:
@@ -116,31 +187,61 @@ class MessageDriver:
                 if not f"{server.user}{password}".isascii():
                     raise Undelivered("user and password of [mail] must be ASCII")
                 session.login(server.user, password)
-            session.send_message(message)
+            session.send_message(_mail_of(effect, server.sender, address), to_addrs=recipients)
+            with suppress(OSError):  # the mail is accepted: a slow reply to QUIT must not cause a retry
+                session.putcmd("quit")
 
-    def _call(self, identity: str, project: str, where: Document, request: Document) -> None:
-        url = self._secret(project, where["secret"], where["key"]).strip()
-        parts = _parts_of(url)
+    def _call(self, effect: EffectRecord, to: Document, attempt: Attempt) -> None:
+        name, key, format_ = to["url"]["secret"], to["url"]["key"], to.get("format", "json")
+        parts = _parts_of(self._secret(effect.request["project"], name, key).strip())
         if parts is None:
-            raise Undelivered(f"secret {where['secret']}/{where['key']} is not an https URL")
-        port = parts.port or (443 if parts.scheme == "https" else 80)
-        connection = _connect(parts, port)
+            raise Undelivered(f"secret {name}/{key} is not an https URL")
         try:
-            body = json.dumps({"text": f"{request['subject']}\n\n{request['text']}", "items": request["items"]})
-            headers = {"Content-Type": "application/json", "Idempotency-Key": identity, "User-Agent": "rmctl"}
-            path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
-            connection.request("POST", quote(path, safe=string.punctuation), body, headers)
-            status = connection.getresponse().status
-        finally:
-            connection.close()
-        if not 200 <= status < 300:
-            raise Undelivered(f"the web hook answered {status}")
+            requests = requests_for(format_, parts.query, effect.request)
+        except BadRoutingKey:
+            raise Undelivered(
+                f"the URL must end in ?routing_key=KEY, with a key of {ROUTING_KEY_LENGTH} characters"
+            ) from None
+        headers = {"Content-Type": "application/json", "User-Agent": "rmctl", **_authorization(parts)}
+        for index, (query, body) in enumerate(requests):
+            path = quote((parts.path or "/") + (f"?{query}" if query else ""), safe=string.punctuation)
+            identity = {"Idempotency-Key": f"{effect.id}/{index}" if index else effect.id}
+            with closing(_connect(parts, attempt)) as connection:
+                connection.request("POST", path, json.dumps(body), headers | identity)
+                with connection.getresponse() as response:
+                    status = response.status
+            if not 200 <= status < 300:
+                raise Undelivered(_refusal(status, format_))
 
     def _secret(self, project: str, name: str, key: str) -> str:
         value = self._secrets(project, name, key)
         if value is None:
             raise Undelivered(f"secret {name} has no key {key}; set it with `rmctl secret set {name} {key}`")
         return value
+
+
+class MailSession(smtplib.SMTP):
+    """An SMTP session whose socket belongs to an attempt."""
+
+    def __init__(self, server: MailServer, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._implicit_tls = server.security == "tls"
+        super().__init__(server.host, server.port)
+
+    def _get_socket(self, host: str, port: int, _timeout: float) -> socket.socket:
+        plain = self._attempt.connect(_resolve(host, port), port)
+        return ssl.create_default_context().wrap_socket(plain, server_hostname=host) if self._implicit_tls else plain
+
+
+def _mail_of(effect: EffectRecord, sender: str, address: str) -> EmailMessage:
+    message, text = EmailMessage(), effect.request["text"]
+    message["From"], message["To"] = sender, address
+    message["Subject"] = " ".join(effect.request["subject"].splitlines())
+    message["Message-ID"] = f"<{effect.id.replace(':', '.').replace('/', '.')}@rmctl>"
+    message["Date"] = formatdate(effect.created_at, usegmt=True)
+    message["Auto-Submitted"] = "auto-generated"
+    message.set_content(f"{text}\n", cte=None if text.isascii() else "quoted-printable")  # 8BITMIME is optional
+    return message
 
 
 def _parts_of(url: str) -> SplitResult | None:
@@ -153,33 +254,48 @@ def _parts_of(url: str) -> SplitResult | None:
     return parts if valid and parts.scheme in ("http", "https") else None
 
 
-def _connect(parts: SplitResult, port: int) -> http.client.HTTPConnection:
+def _authorization(parts: SplitResult) -> dict[str, str]:
+    """Basic authentication, if the URL has `USER:PASSWORD@`."""
+    if not (parts.username or parts.password):
+        return {}
+    credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+    return {"Authorization": f"Basic {base64.b64encode(credentials).decode()}"}
+
+
+def _refusal(status: int, format_: str) -> str:
+    """Without the response body, which would let an alert's author read from any server that we can reach."""
+    hint = f'; check that it expects format "{format_}"' if status == http.HTTPStatus.BAD_REQUEST else ""
+    return f"the webhook answered {status} {http.client.responses.get(status, '')}".rstrip() + hint
+
+
+def _connect(parts: SplitResult, attempt: Attempt) -> http.client.HTTPConnection:
     """A connection to an address that was checked, so that a name cannot lead elsewhere afterwards."""
     assert parts.hostname is not None
-    addresses = [str(found[4][0]) for found in socket.getaddrinfo(parts.hostname, port, type=socket.SOCK_STREAM)]
+    encrypted = parts.scheme == "https"
+    port = parts.port or (443 if encrypted else 80)
+    addresses = _resolve(parts.hostname, port)
     for address in addresses:
-        check_address(address, encrypted=parts.scheme == "https")
-    plain = connect_to_first(addresses, port)
-    plain.settimeout(TIMEOUT_SECONDS)
-    if parts.scheme == "http":
-        connection = http.client.HTTPConnection(parts.hostname, port, timeout=TIMEOUT_SECONDS)
-        connection.sock = plain
+        check_address(address, encrypted=encrypted)
+    if not encrypted:
+        connection = http.client.HTTPConnection(parts.hostname, port)
+        connection.sock = attempt.connect(addresses, port)
         return connection
-    secure = http.client.HTTPSConnection(parts.hostname, port, timeout=TIMEOUT_SECONDS)
-    try:
-        secure.sock = ssl.create_default_context().wrap_socket(plain, server_hostname=parts.hostname)
-    except OSError:
-        plain.close()
-        raise
+    context = ssl.create_default_context()
+    secure = http.client.HTTPSConnection(parts.hostname, port, context=context)
+    secure.sock = context.wrap_socket(attempt.connect(addresses, port), server_hostname=parts.hostname)
     return secure
+
+
+def _resolve(host: str, port: int) -> list[str]:
+    return [str(found[4][0]) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
 
 
 def connect_to_first(addresses: Sequence[str], port: int) -> socket.socket:
     """Try the addresses in order: a host may have one of IPv6 that cannot be reached. Raises the error of the last."""
     for address in addresses[:-1]:
         with suppress(OSError):
-            return socket.create_connection((address, port), TIMEOUT_SECONDS / len(addresses))
-    return socket.create_connection((addresses[-1], port), TIMEOUT_SECONDS / len(addresses))
+            return socket.create_connection((address, port), CONNECT_SECONDS / len(addresses))
+    return socket.create_connection((addresses[-1], port), CONNECT_SECONDS / len(addresses))
 
 
 def check_address(text: str, *, encrypted: bool) -> None:
@@ -187,9 +303,9 @@ def check_address(text: str, *, encrypted: bool) -> None:
     address = ipaddress.ip_address(text.partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None) or address
     if mapped.is_link_local or mapped.is_multicast or mapped.is_unspecified or mapped == METADATA:
-        raise Undelivered(f"web hooks may not lead to {mapped}")
+        raise Undelivered(f"webhooks may not lead to {mapped}")
     if not encrypted and not mapped.is_loopback:
-        raise Undelivered("the web hook needs an https URL, since it leads to another machine")
+        raise Undelivered("the webhook needs an https URL, since it leads to another machine")
 
 
 def _is_loopback(host: str) -> bool:
@@ -208,7 +324,7 @@ def _reason(error: Exception) -> str:
             text = words.decode(errors="replace") if isinstance(words, bytes) else words
             return f"the mail server answered {code} {text}"
         case http.client.HTTPException():  # its text would quote the answer
-            return "the web hook sent no HTTP answer"
+            return "the webhook sent no HTTP answer"
         case OSError(strerror=str(words)):
             return words
         case _:

@@ -177,12 +177,12 @@ class EffectWorkers:
             if self._posting is not None and self._give_up_at(posted) <= now:
                 answer = self._posting.give_up(posted.claim.record)
                 if answer is not None:
-                    self._take_answer(answer, posted)
+                    self._take_answer(answer, posted, timed_out=True)
 
-    def _take_answer(self, answer: Answer, posted: Posted) -> None:
+    def _take_answer(self, answer: Answer, posted: Posted, *, timed_out: bool = False) -> None:
         """Called by the driver, in any thread."""
         if self._posted.pop(posted.claim.record.id, None) is not None:
-            if not isinstance(answer, Unknown):
+            if not (timed_out or isinstance(answer, Unknown)):
                 self._heard[posted.claim.record.target] = self._environment.monotonic()
             self._answered.append(self._answer(posted.claim, answer, posted.began))
             self._answer_signal.set()

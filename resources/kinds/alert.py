@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from collections.abc import Iterable, Mapping
+from email.errors import NonASCIILocalPartDefect
+from email.headerregistry import HeaderRegistry
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.kinds.job_entry import SecretKey
-from rmctl.resources.model import Frozen, Instant, Int, Number, Text
+from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text, quoted
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import SelectorError, parse
 
 AFTER: dict[str, float] = {
     "Available": 30,
     "Lost": 30,
+    "RepeatedExit": 30,
     "RunFailed": 0,
     "RemediationHeld": 0,
+    "RunOverdue": 300,
     "Stalled": 300,
     "Unschedulable": 600,
     "Underflow": 600,
@@ -23,12 +28,33 @@ AFTER: dict[str, float] = {
 }
 """How long each condition or reason must last before it is reported, in seconds.
 
-A lost node has the same time as the bundles that it takes with it, so that one message names both."""
+A lost node has the same time as the bundles that it takes with it, so that one message names both. A crash loop
+clears whenever the job is up again, so its delay must be shorter than the longest restart backoff."""
+RESOLVE_AFTER_SECONDS = 600
+"""A job that stays up this long is no longer considered to be in a crash loop."""
+MAX_MAIL_CHARACTERS = 998
+
+
+def mail_recipients(value: str) -> tuple[str, ...]:
+    """The addresses in a `To` header; none if it is malformed, or if it uses the syntax of a group."""
+    if len(value) > MAX_MAIL_CHARACTERS:
+        return ()
+    try:
+        header: Any = HeaderRegistry()("To", value)
+    except Exception:  # noqa: BLE001  the standard parser fails with arbitrary errors on malformed input
+        return ()
+    malformed = any(not isinstance(defect, NonASCIILocalPartDefect) for defect in header.defects)
+    if malformed or any(group.display_name is not None for group in header.groups):
+        return ()
+    return tuple(address.addr_spec for address in header.addresses)
+
+
+def _is_plausible(address: str) -> bool:
+    return all(address.rpartition("@")) and all(letter.isprintable() and not letter.isspace() for letter in address)
 
 
 def _address(value: str) -> str:
-    name, at, host = value.rpartition("@")
-    if not (name and at and host) or any(letter.isspace() or not letter.isprintable() for letter in value):
+    if not _is_plausible(value):
         raise ValueError(f'"{value}" is not a mail address')
     return value
 
@@ -42,21 +68,27 @@ def valid_selector(value: str) -> str:
 
 
 class Destination(Frozen):
-    """A mail address, or the secret with the URL of a web hook."""
+    """A mail address, or the secret with the URL of a webhook."""
 
     mail: Annotated[Text | None, AfterValidator(lambda value: None if value is None else _address(value))] = None
     url: SecretKey | None = None
+    format: Literal["json", "slack", "discord", "teams", "pagerduty"] = "json"
+    """The request body that the webhook expects."""
 
     @model_validator(mode="after")
     def _one(self) -> Destination:
         if (self.mail is None) == (self.url is None):
             raise ValueError("expected either mail or url")
+        if self.mail is not None and self.format != "json":
+            raise ValueError(f'format "{self.format}" applies only to a url, not to mail')
         return self
 
     @property
     def label(self) -> str:
         """Its name in messages and in the status: the URL itself is secret."""
-        return f"secret {self.url.secret}/{self.url.key}" if self.url is not None else self.mail or ""
+        if self.url is None:
+            return self.mail or ""
+        return f"secret {self.url.secret}/{self.url.key}" + ("" if self.format == "json" else f" ({self.format})")
 
 
 class AlertSpec(Spec):
@@ -68,8 +100,19 @@ class AlertSpec(Spec):
     """Labels of the resources."""
     repeat_hours: Annotated[Number, Field(ge=0, le=8760)] = 24
     """A problem is reported again after this time; with 0 never."""
+    resolve_after_seconds: Annotated[Number, Field(ge=0, le=86_400)] = RESOLVE_AFTER_SECONDS
+    """How long a reported problem must stay clear before its end is reported."""
     scope: Literal["project", "all"] = "project"
     """`all`: those of every project, and of pools and nodes."""
+
+    @classmethod
+    def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
+        """Not a field validator: stored alerts may have malformed addresses, and must still load."""
+        destinations = document.get("to")
+        for index, destination in enumerate(destinations if isinstance(destinations, list) else ()):
+            mail = destination.get("mail") if isinstance(destination, dict) else None
+            if isinstance(mail, str) and _is_plausible(mail) and not mail_recipients(mail):
+                yield BrokenRule(f"to[{index}].mail", f"{quoted(mail)} is not a mail address; expected NAME@DOMAIN")
 
 
 class ReportedProblem(Frozen):
@@ -80,6 +123,12 @@ class ReportedProblem(Frozen):
     condition: Text
     since: Instant
     sent_at: Instant
+    message: Int = 0
+    """The number of the message that first named it, which identifies its PagerDuty incident."""
+    cleared_at: Instant | None = None
+    """Since when it has been clear. It stays open until `resolveAfterSeconds` have passed."""
+    undelivered: Bool = False
+    """A message was given up, so the next one names it again."""
 
 
 class Delivery(Frozen):
@@ -91,6 +140,9 @@ class Delivery(Frozen):
     message: Int = 0
     """The number of its last message."""
     sent_at: Instant | None = None
+    """When its last message was queued."""
+    delivered_at: Instant | None = None
+    """When it last accepted a message."""
     problem: Text = ""
     """Why its last message has not been delivered."""
     reported: tuple[ReportedProblem, ...] = ()
@@ -113,6 +165,7 @@ class AlertStatus(Status):
     problems: tuple[WatchedProblem, ...] = ()
     messages: Int = 0
     last_sent_at: Instant | None = None
+    """When a destination last accepted a message."""
     deliveries: tuple[Delivery, ...] = ()
 
 

@@ -26,6 +26,8 @@ class Problem(NamedTuple):
     labels: Mapping[str, str]
     unready: str = ""
     """Why the resource is not ready; empty if it is."""
+    owner: str | None = None
+    """The uid of the resource's owner."""
 
 
 def problems_of(resource: Resource[Any, Any]) -> tuple[Problem, ...]:
@@ -43,6 +45,7 @@ def problems_of(resource: Resource[Any, Any]) -> tuple[Problem, ...]:
             one.last_transition_time,
             resource.labels,
             "" if ready is None or ready.status == "True" else ready.message,
+            resource.owner,
         )
         for one in resource.status.conditions
         if (one.status != "True") == (one.type in WANTED)

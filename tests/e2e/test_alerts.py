@@ -3,67 +3,30 @@
 from __future__ import annotations
 
 import json
-import queue
 import socket
 from collections.abc import Iterator
-from email import message_from_bytes, policy
-from email.message import EmailMessage
 from pathlib import Path
 from typing import Any
 
 import pytest
-from aiosmtpd.controller import Controller
 
 from rmctl.controllers.providers.messages import Undelivered, check_address, connect_to_first
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.mail_server import Inbox, a_mail_server
+from tests.support.waiting import until
 from tests.support.web_hook import a_hook
 
 SECONDS = 60.0
 """How long a message may take, so that a missing one ends the test."""
 
 
-class Inbox:
-    """Gets the mails of the server. It refuses those to nobody@example.org."""
-
-    def __init__(self) -> None:
-        self.mails: queue.Queue[EmailMessage] = queue.Queue()
-
-    async def handle_RCPT(self, _server: Any, _session: Any, envelope: Any, address: str, _options: Any) -> str:  # noqa: N802
-        if address.startswith("nobody@"):
-            return "550 no such mailbox"
-        envelope.rcpt_tos.append(address)
-        return "250 OK"
-
-    async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:  # noqa: N802
-        self.mails.put(message_from_bytes(envelope.content, policy=policy.default))  # type: ignore[arg-type]
-        return "250 OK"
-
-    def next(self) -> EmailMessage:
-        return self.mails.get(timeout=SECONDS)
-
-
-class MailServer(Controller):
-    """Listens on a free port."""
-
-    def _trigger_server(self) -> None:
-        assert self.server is not None
-        self.port = self.server.sockets[0].getsockname()[1]
-        super()._trigger_server()
-
-
 @pytest.fixture(scope="module")
 def site() -> Iterator[tuple[Fleet, Inbox]]:
-    inbox = Inbox()
-    mail = MailServer(inbox, hostname="127.0.0.1", port=0)
-    mail.start()
-    try:
-        with a_fleet() as fleet:
-            config = Path(fleet.folder) / "server.toml"
-            config.write_text(f'[mail]\nhost = "127.0.0.1"\nport = {mail.port}\nfrom = "rmctl@example.org"\n')
-            fleet.server("--config", str(config))
-            yield fleet, inbox
-    finally:
-        mail.stop()
+    with a_mail_server() as (port, inbox), a_fleet() as fleet:
+        config = Path(fleet.folder) / "server.toml"
+        config.write_text(f'[mail]\nhost = "127.0.0.1"\nport = {port}\nfrom = "rmctl@example.org"\n')
+        fleet.server("--config", str(config))
+        yield fleet, inbox
 
 
 def apply(fleet: Fleet, kind: str, name: str, spec: dict[str, Any]) -> None:
@@ -100,10 +63,12 @@ def test_a_problem_and_its_end_are_reported_by_mail_and_to_a_web_hook(site: tupl
         ("problem", "bundle/site", "Available")
     ]
     assert fleet.rmctl("wait", "alert/ops").code == 0
-    assert "1 open problem; last message at " in fleet.rmctl("get", "alerts").out
+    listed = until(lambda: fleet.rmctl("get", "alerts").out, lambda out: "sending to" not in out)
+    assert "1 open problem; last message at " in listed
     assert "Problems\n  bundle/site  NoCopyRunning  due " in fleet.rmctl("why", "alert/ops").out
     assert fleet.rmctl("delete", "bundle/site").code == 0
-    apply(fleet, "alert", "ops", {"to": to[:1]})  # a changed alert does not wait for the minute between two messages
+    # a changed alert does not wait for the minute between two messages
+    apply(fleet, "alert", "ops", {"to": to[:1], "resolveAfterSeconds": 0})
     assert inbox.next()["Subject"] == "rmctl: over: bundle/site Available"
 
 
@@ -112,7 +77,7 @@ def test_a_message_that_cannot_be_delivered_says_why(site: tuple[Fleet, Inbox]) 
     apply(fleet, "alert", "lost", {"to": [{"mail": "nobody@example.org"}]})
     assert fleet.rmctl("wait", "alert/lost", "--for=jsonpath={.status.conditions[0].reason}=Undeliverable").code == 0
     why = fleet.rmctl("why", "alert/lost").out
-    assert "cannot reach nobody@example.org: the mail server refused the address: 550 no such mailbox" in why
+    assert "cannot deliver to nobody@example.org: the mail server refused the address: 550 no such mailbox" in why
     assert fleet.rmctl("delete", "alert/lost").code == 0
 
 

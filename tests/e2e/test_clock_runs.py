@@ -29,7 +29,7 @@ ALERT = """\
 apiVersion: rmctl/v1
 kind: alert
 metadata: {name: ops}
-spec: {to: [{url: {secret: chat, key: hook}}]}
+spec: {to: [{url: {secret: chat, key: hook}}], resolveAfterSeconds: 0}
 """
 
 

@@ -21,7 +21,6 @@ def message_of(
     fresh: Sequence[Problem],
     lasting: Sequence[Problem],
     ended: Sequence[ReportedProblem],
-    now: float,
 ) -> Document:
     """Subject, text and items of a message. `lasting` were reported before, `ended` are over.
 
@@ -31,7 +30,7 @@ def message_of(
     sections = (
         _section("", [_line(one) for one in fresh]),
         _section("Still there:", [_line(one) for one in lasting]),
-        _section("Over:", [_ended_line(one, now) for one in ended]),
+        _section("Over:", [_ended_line(one) for one in ended]),
     )
     text = "\n\n".join("\n".join(lines) for lines in sections if lines)
     items = [
@@ -68,8 +67,9 @@ def _line(one: Problem) -> str:
     return f"- {name} since {rfc3339(float(int(one.since)))}: {words}\n  rmctl why {_target(one)}"
 
 
-def _ended_line(one: ReportedProblem, now: float) -> str:
-    return f"- {one.resource} {one.condition}, after {format_duration(now - one.since)}"
+def _ended_line(one: ReportedProblem) -> str:
+    assert one.cleared_at is not None
+    return f"- {one.resource} {one.condition}, after {format_duration(one.cleared_at - one.since)}"
 
 
 def name_of(one: Problem) -> str:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import instances, messages
-from rmctl.controllers.kinds.job.clock_status import last_handled, open_run
+from rmctl.controllers.kinds.job.clock_status import BY_NEXT_RUN, last_handled, open_run
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.recovery import restart_limit, updated
@@ -152,7 +152,7 @@ def _at_due_time(builder: DecisionBuilder, schedule: Schedule, *, goes: bool) ->
     if builder.now - time >= schedule.start_within_seconds:
         return builder if run is not None else _closed(_changed(builder, run=Run(time=time)), "missed", NO_SERVER)
     if run is not None and goes:
-        builder = _fresh(_closed(builder, "stopped", "by the next run"))
+        builder = _fresh(_closed(builder, "stopped", BY_NEXT_RUN))
     elif run is not None:
         failed = run.started_at is not None
         builder = _fresh(_closed(builder, "failed" if failed else "missed", run.detail or _obstacle(builder.job)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.cron import next_time
@@ -15,6 +16,8 @@ from rmctl.resources.records.event import Event
 
 AS_IT_SHOULD_BE = ("Scheduled", "Starting", "Running")
 """Reasons of the Ready condition while a run waits for its time, starts or is going."""
+BY_NEXT_RUN = "by the next run"
+"""The stored detail of a run that `overlap: replace` stopped."""
 
 
 def open_run(status: JobStatus) -> Run | None:
@@ -53,6 +56,8 @@ def report(job: Job, decision: Decision, now: float, lead: float) -> Decision:
     coming = None if status.terminal or not job.spec.active else _next_time(job.spec, clock, now)
     clock = clock.model_copy(update={"next_run_time": coming})
     shown = tuple(_of_run(one, status, clock) if one.type == "Ready" else one for one in status.conditions)
+    if coming is not None and (overdue := _overdue(clock)) is not None:
+        shown = (*(one for one in shown if one.type != overdue.type), overdue)
     due_at = [] if coming is None else [coming - (lead if clock.run is None else 0.0)]
     if clock.run is not None and clock.run.started_at is None:
         due_at.append(clock.run.time + schedule.start_within_seconds)
@@ -98,6 +103,21 @@ def _of_run(ready: Condition, status: JobStatus, clock: Clock) -> Condition:
         again = f"{ready.message}; earlier tries of this run failed, the last: {run.detail}"
         return condition("Ready", False, "Recovering", again)
     return condition("Ready", True, "Scheduled" if ready.reason == "Scheduled" else "Running", ready.message)
+
+
+def _overdue(clock: Clock) -> Condition | None:
+    """True while runs are not starting or not finishing. Unlike Ready, it does not change as each new run begins."""
+    run = clock.run
+    if run is not None and run.skipped:
+        message = f"run of {rfc3339(run.time)} has not finished; {counted(run.skipped, 'later run')} skipped"
+        return condition("RunOverdue", True, "NotFinished", message)
+    last = next((run for run in clock.runs if run.outcome != "stopped" or run.detail == BY_NEXT_RUN), None)
+    if last is not None and last.outcome == "stopped":
+        message = f"run of {rfc3339(last.time)} had not finished when the next run replaced it"
+        return condition("RunOverdue", True, "NotFinished", message)
+    if last is not None and last.outcome == "missed":
+        return condition("RunOverdue", True, "NotStarted", _problem(last))
+    return None
 
 
 def _between_runs(clock: Clock, coming: float) -> Condition:

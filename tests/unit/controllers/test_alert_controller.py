@@ -3,81 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.alert.controller import AlertController, AlertView
-from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.resources.kinds.alert import Alert, AlertSpec, AlertStatus, WatchedProblem
+from rmctl.resources.kinds.alert import AlertSpec, WatchedProblem
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.validation import Invalid, parse
+from tests.support.alert_stage import CHAT, OPS, Watch
 
-START = 1_000_000.0
-OPS = {"mail": "ops@example.org"}
-CHAT = {"url": {"secret": "chat", "key": "hook"}}
-
-
-class Watch:
-    """An alert, the problems that it sees, and its messages."""
-
-    def __init__(self, *to: dict[str, Any], **spec: Any) -> None:
-        self.now = START
-        self.problems: list[Problem] = []
-        self.records: dict[str, EffectRecord] = {}
-        document = {"to": list(to or (OPS,)), **spec}
-        self.alert = Alert(
-            ref=Ref("alert", "ops", "default"),
-            uid="a-1",
-            generation=1,
-            resource_version=1,
-            spec=parse(AlertSpec, document),
-            status=AlertStatus(),
-            document=document,
-            created_at=START,
-        )
-
-    def problem(self, name: str, condition: str = "Available", *, reason: str = "NoCopyRunning") -> Problem:
-        found = Problem(Ref("bundle", name, "default"), f"u-{name}", condition, reason, "no copy runs", self.now, {})
-        self.problems.append(found)
-        return found
-
-    def over(self, name: str) -> None:
-        self.problems = [one for one in self.problems if one.ref.name != name]
-
-    def after(self, seconds: float) -> Watch:
-        self.now += seconds
-        return self
-
-    def run(self, *, delivered: bool = True) -> list[Effect]:
-        """The messages of one pass."""
-        view = AlertView(self.problems, self.records)
-        decision: Decision = AlertController().decide(self.alert, view, Facts(now=self.now, seed=1))
-        assert isinstance(decision.status, AlertStatus)
-        self.alert = replace(self.alert, status=decision.status)
-        for effect in decision.effects:
-            self.records[effect.key] = self.record(effect, "applied" if delivered else "pending")
-        for key in decision.cancel:
-            self.records[key] = replace(self.records[key], cancelled=True)
-        return list(decision.effects)
-
-    def record(self, effect: Effect, state: str, error: str | None = None) -> EffectRecord:
-        return EffectRecord(
-            uid="a-1", key=effect.key, owner=self.alert.ref, kind=effect.kind, provider=effect.provider,
-            target=effect.target, generation=1, fingerprint=effect.fingerprint, request=effect.request, state=state,
-            attempts=1, external_ref=None, code=None, error=error, created_at=self.now, started_at=self.now,
-            completed_at=None, available_at=self.now, cancelled=False,
-        )  # fmt: skip
-
-    def text(self) -> str:
-        return "\n".join(effect.request["text"] for effect in self.run())
-
-    @property
-    def ready(self) -> tuple[str, str, str]:
-        one = self.alert.status.conditions[0]
-        return one.status, one.reason, one.message
+PAGER = CHAT | {"format": "pagerduty"}
 
 
 @pytest.fixture
@@ -98,6 +33,7 @@ def test_a_new_or_changed_alert_sends_a_test():
     assert made.after(1).run() == []
     made.alert = replace(made.alert, generation=2)
     assert len(made.run()) == 2
+    assert made.after(1).run() == []
     assert made.ready == (
         "True",
         "Watching",
@@ -113,7 +49,8 @@ def test_a_problem_is_reported_once_it_has_lasted_and_once_when_it_is_over(watch
     assert sent.request["text"] == "- bundle/site since 1970-01-12T13:48:20Z: no copy runs\n  rmctl why bundle/site"
     assert watch.after(3600).run() == []
     watch.over("site")
-    (sent,) = watch.run()
+    assert watch.run() == watch.after(599).run() == []
+    (sent,) = watch.after(1).run()
     assert sent.request["text"] == "Over:\n- bundle/site Available, after 1h"
     assert watch.after(3600).run() == []
 
@@ -185,7 +122,7 @@ def test_a_slow_destination_delays_no_other_one_and_misses_nothing():
     watch.records[first.key] = watch.record(first, "pending", "Connection refused")
     watch.problem("site")
     assert [one.target for one in watch.after(100).run()] == ["secret chat/hook"]
-    assert watch.ready == ("False", "Undeliverable", "cannot reach ops@example.org: Connection refused")
+    assert watch.ready == ("False", "Undeliverable", "cannot deliver to ops@example.org: Connection refused")
     watch.records[first.key] = watch.record(first, "rejected", "Connection refused; gave up after an hour")
     (sent,) = watch.after(100).run()
     assert (sent.target, sent.request["subject"]) == ("ops@example.org", "rmctl: bundle/site NoCopyRunning")
@@ -195,6 +132,7 @@ def test_an_end_is_told_again_if_its_message_was_given_up(watch):
     watch.problem("site")
     watch.after(30).run()
     watch.over("site")
+    watch.run()
     for _ in range(2):
         (lost,) = watch.after(3600).run(delivered=False)
         assert watch.run() == []
@@ -240,6 +178,11 @@ def test_only_the_named_conditions_and_reasons_are_reported():
         ({"to": []}, "to: "),
         ({"to": [{"mail": "ops"}]}, '"ops" is not a mail address'),
         ({"to": [{"mail": "a@b\nBcc: c@d"}]}, "is not a mail address"),
+        ({"to": [OPS, {"mail": "a@["}]}, r'to\[1].mail: "a@\[" is not a mail address'),
+        ({"to": [{"mail": "a:b@example.org"}]}, "is not a mail address"),
+        ({"to": [{"mail": "a:b@example.org;"}]}, "is not a mail address"),
+        ({"to": [{"mail": "(" * 900 + "a@b"}]}, "is not a mail address"),
+        ({"to": [OPS | {"format": "slack"}]}, "applies only to a url"),
         ({"to": [{}]}, "expected either mail or url"),
         ({"to": [OPS], "selector": "team in"}, "selector: "),
         ({"to": [OPS], "after": {"Ready": -1}}, "after.Ready: "),
@@ -248,3 +191,99 @@ def test_only_the_named_conditions_and_reasons_are_reported():
 def test_an_alert_that_reaches_nobody_is_refused(spec, message):
     with pytest.raises(Invalid, match=message.replace(".", r"\.")):
         parse(AlertSpec, spec)
+
+
+@pytest.mark.parametrize("address", ["ops+a@example.org", "zoë@bücher.example", "root@[127.0.0.1]", "a@b.org,c@d.org"])
+def test_unusual_but_valid_addresses_are_accepted(address):
+    assert parse(AlertSpec, {"to": [{"mail": address}]}).to[0].mail == address
+
+
+def test_a_stored_alert_with_a_malformed_address_still_loads():
+    assert AlertSpec.model_validate({"to": [{"mail": "a@["}]}).to[0].label == "a@["
+
+
+def test_a_flapping_problem_is_reported_once_and_ends_once(watch):
+    subjects = []
+    for _ in range(20):
+        watch.problem("site")
+        subjects += [one.request["subject"] for _ in range(6) for one in watch.after(10).run()]
+        watch.over("site")
+        subjects += [one.request["subject"] for _ in range(30) for one in watch.after(10).run()]
+    assert subjects == ["rmctl: bundle/site NoCopyRunning"]
+    assert [one.request["subject"] for one in watch.after(310).run()] == ["rmctl: over: bundle/site Available"]
+
+
+def test_a_message_counts_as_sent_only_once_it_is_delivered():
+    watch = Watch()
+    (sent,) = watch.run(delivered=False)
+    watch.after(10).run()
+    assert watch.ready == ("True", "Watching", "0 open problems; sending to ops@example.org")
+    assert (watch.alert.status.last_sent_at, watch.events) == (None, [])
+    watch.records[sent.key] = replace(watch.records[sent.key], state="applied", completed_at=watch.now + 0.0004)
+    assert watch.run() == watch.run() == []
+    assert (watch.alert.status.last_sent_at, watch.events) == (watch.now, ["AlertSent"])
+
+
+def test_an_alert_stays_undeliverable_until_a_message_gets_through(watch):
+    watch.problem("site")
+    (lost,) = watch.after(30).run(delivered=False)
+    watch.records[lost.key] = watch.record(lost, "rejected", "gave up after an hour")
+    (again,) = watch.after(3600).run(delivered=False)
+    watch.run()
+    assert watch.ready[:2] == ("False", "Undeliverable")
+    watch.records[again.key] = watch.record(again, "applied")
+    watch.run()
+    assert watch.ready[:2] == ("True", "Watching")
+
+
+def test_correcting_the_format_replaces_the_message_that_was_refused():
+    watch = Watch(CHAT)
+    watch.problem("site")
+    (refused,) = watch.after(30).run(delivered=False)
+    watch.alert = replace(watch.alert, spec=parse(AlertSpec, {"to": [CHAT | {"format": "discord"}]}), generation=2)
+    (sent,) = watch.run()
+    assert (refused.request["to"], watch.records[refused.key].cancelled) == (CHAT, True)
+    assert (sent.request["to"]["format"], sent.request["subject"]) == ("discord", "rmctl: bundle/site NoCopyRunning")
+
+
+def pages(watch: Watch, **how: bool) -> list[tuple[str, int]]:
+    """The action and the incident number of each event in the next minute's message."""
+    events = [event for effect in watch.after(60).run(**how) for event in effect.request["events"]]
+    return [(event["action"], int(event["key"].rpartition("/")[2])) for event in events]
+
+
+def test_problems_reported_together_share_an_incident_until_the_last_has_ended():
+    watch = Watch(PAGER, resolveAfterSeconds=0)
+    watch.problem("a")
+    watch.problem("b")
+    assert pages(watch) == [("trigger", 1)]
+    watch.over("a")
+    assert pages(watch) == []
+    watch.problem("a")
+    assert pages(watch) == [("trigger", 2)]
+    assert pages(watch.after(24 * 3600)) == [("trigger", 1), ("trigger", 2)]
+    watch.over("b")
+    watch.problem("c")
+    assert pages(watch) == [("trigger", 4), ("resolve", 1)]
+
+
+def test_an_incident_keeps_its_key_when_a_message_is_given_up():
+    watch = Watch(PAGER, resolveAfterSeconds=0)
+    watch.problem("a")
+    assert pages(watch) == [("trigger", 1)]
+    watch.problem("b")
+    assert pages(watch, delivered=False) == [("trigger", 2)]
+    watch.records["send/2"] = replace(watch.records["send/2"], state="rejected")
+    assert pages(watch) == [("trigger", 1), ("trigger", 2)]
+    watch.problems.clear()
+    assert pages(watch) == [("resolve", 1), ("resolve", 2)]
+
+
+def test_many_incidents_are_resolved_ten_per_message():
+    watch = Watch(PAGER, resolveAfterSeconds=0)
+    for number in range(12):
+        watch.problem(f"site-{number}")
+        pages(watch)
+    watch.problems.clear()
+    resolves = [("resolve", number) for number in range(1, 13)]
+    assert [pages(watch) for _ in range(3)] == [resolves[:10], resolves[10:], []]

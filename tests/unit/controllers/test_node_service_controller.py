@@ -240,6 +240,16 @@ def test_a_failure_outside_of_a_change_stalls_nothing():
     assert (stage.says("Stalled"), stage.status.running) == (None, 1)
 
 
+def test_a_job_that_keeps_crashing_makes_the_service_crash_loop():
+    stage = Stage.of("a", "b")
+    crashing = condition("Ready", False, "CrashLooping", "keeps crashing: exit 3")
+    stage.report("a", crashing, condition("CrashLooping", True, "RepeatedExit"), phase="backoff").run()
+    assert stage.says() == ("False", "CrashLooping", "1 of 2 nodes; a: keeps crashing: exit 3")
+    assert stage.says("CrashLooping") == ("True", "RepeatedExit", "is crashing on 1 of 2 nodes")
+    stage.ready("a").run()
+    assert stage.says("CrashLooping") is None
+
+
 def test_a_template_gives_the_job_its_defaults():
     stage = Stage(templates={"ship": TemplateSpec.model_validate({"command": ["from-template"]})}).join("a")
     stage.change(job={"requirements": {"requiredCapacity": 1}}).run()

@@ -1,0 +1,108 @@
+"""With default settings, a job that never succeeds raises one alert. The job and the alert controller run together."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from rmctl.resources.names import Ref
+from rmctl.resources.records.problem import problems_of
+from tests.support.alert_stage import Watch
+from tests.support.job_stage import Stage, a_job, begun
+
+MIDNIGHT = 1_798_070_400.0
+EVERY_MINUTE = {"cron": "* * * * *"}
+STEP_SECONDS = 10
+
+
+def stage(**spec: Any) -> Stage:
+    return Stage(a_job(**spec), now=MIDNIGHT).node("node-a")
+
+
+def alerts(on: Stage, node: Callable[[Stage], None], minutes: int = 15) -> list[tuple[str, str, str]]:
+    """State, condition and reason of everything that is reported while `node` plays the agent."""
+    watch, items = Watch(), []
+    for _ in range(minutes * 60 // STEP_SECONDS):
+        on.after(STEP_SECONDS).settle()
+        node(on)
+        watch.now, watch.problems = on.now, list(problems_of(on.job))
+        items += [item for effect in watch.run() for item in effect.request["items"]]
+    return [(item["state"], item["condition"], item.get("reason", "")) for item in items]
+
+
+def running_for(seconds: float, code: int = 0) -> Callable[[Stage], None]:
+    """An agent that obeys starts and stops, and whose processes exit after this time."""
+    started: dict[str, float] = {}
+
+    def node(on: Stage) -> None:
+        for effect in [one for one in on.effects.values() if one.state == "pending"]:
+            if effect.kind == "StartJob":
+                started[begun(on).instance_id] = on.now
+            else:
+                on.answer(effect.key, "applied").told("exited", started.popitem()[0], signal=15).run()
+        if on.now >= started.get(on.instance_id, on.now + 1) + seconds:
+            del started[on.instance_id]
+            on.ended(code=code, ran=seconds)
+
+    return node
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+def test_a_cron_job_whose_runs_never_finish(overlap: str) -> None:
+    on = stage(schedule=EVERY_MINUTE | {"overlap": overlap})
+    assert alerts(on, running_for(9999)) == [("problem", "RunOverdue", "NotFinished")]
+
+
+def test_a_cron_job_that_fits_nowhere() -> None:
+    on = stage(schedule=EVERY_MINUTE, requirements={"requiredCapacity": 10})
+    assert alerts(on, running_for(1)) == [("problem", "RunOverdue", "NotStarted")]
+
+
+def test_a_cron_job_that_always_fails() -> None:
+    assert alerts(stage(schedule=EVERY_MINUTE), running_for(1, code=1)) == [("problem", "Ready", "RunFailed")]
+
+
+def test_a_cron_job_that_overlaps_but_succeeds_raises_no_alert() -> None:
+    assert alerts(stage(schedule=EVERY_MINUTE), running_for(90)) == []
+
+
+@pytest.mark.parametrize("end", ["success", "suspension"])
+def test_a_cron_job_stops_being_overdue(end: str) -> None:
+    on, node = stage(schedule=EVERY_MINUTE), running_for(9999)
+    alerts(on, node, minutes=3)
+    assert on.said("RunOverdue") == (
+        "True",
+        "NotFinished",
+        "run of 2026-12-24T00:01:00Z has not finished; 2 later runs skipped",
+    )
+    (on.ended(code=0) if end == "success" else on.spec(active=False)).settle()
+    assert on.said("RunOverdue") is None
+
+
+@pytest.mark.parametrize("uptime_seconds", [0, 12, 120])
+def test_a_service_that_keeps_crashing(uptime_seconds: float) -> None:
+    on = stage(requirements={"maxRestartsPerHour": 1000})
+    reported = alerts(on, running_for(uptime_seconds, code=1), minutes=20)
+    assert reported == [("problem", "CrashLooping", "RepeatedExit")]
+
+
+@pytest.mark.parametrize(
+    ("condition", "reason", "expected"),
+    [
+        ("Available", "NoCopyRunning", ["bundle/site"]),
+        ("CrashLooping", "RepeatedExit", ["bundle/site"]),
+        ("Stalled", "JobDropped", ["bundle/site", "job/main"]),
+    ],
+)
+def test_a_crash_loop_is_not_reported_beside_the_outage_that_it_causes(condition, reason, expected) -> None:
+    watch, on = Watch(), stage(requirements={"maxRestartsPerHour": 1000})
+    owner = watch.problem("site", condition, reason=reason)
+    alerts(on, running_for(0, code=1), minutes=3)
+    job = replace(on.job, owner=owner.uid, ref=Ref("job", "main", "default"))
+    watch.problems += problems_of(job)
+    watch.now = on.now + 60
+    (sent,) = watch.run()
+    assert [item["resource"] for item in sent.request["items"]] == expected
