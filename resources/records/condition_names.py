@@ -10,11 +10,14 @@ CONDITION_NAMES = frozenset(
     Deleting DevicesUnhealthy Done Dormant Draining Dropped EffectDeferred EffectUnknown Expired FilesRefused
     Finished Flapping Guaranteed HasCapacity Ignored ImagesPrefetched Interrupted InterruptiblePrimary InvalidShape
     InvalidSpec JobDropped Lapsed Lost MassLoss Migrating Moved Moving NoAccess NoCopyRunning NoDefinition
-    NoElasticTier NoFit NoImage NoInventory NoNodes NoPool NoProgram NodeGone NodeSilent NotReady NotReported NotShared
-    NotYet Open OutOfStock Overclaimed Partial PastPointOfNoReturn Paused Placed Preempted Preempting PrimaryRunning
+    NoElasticTier NoFit NoImage NoInventory NoNodes NoPool NoProgram NodeGone NodeSilent NotFinished NotReady
+    NotReported
+    NotShared NotStarted NotYet Open OutOfStock Overclaimed Partial PastPointOfNoReturn Paused Placed Preempted
+    Preempting PrimaryRunning
     ProviderDegraded ProvisionedTooOften Provisioning PullFailed Pulling Quiet Ready Rebalance Reclaims
     ReconcileFailed Recovered Recovering Rejections Reloading RemediationHeld RepeatedExit ReplacedTooOften
-    ResilienceDegraded RestartCeiling RollingOut RolloutFailed RunFailed RunMissed Running SameAz SameCloud SameNode
+    ResilienceDegraded RestartCeiling RollingOut RolloutFailed RunFailed RunMissed RunOverdue Running SameAz SameCloud
+    SameNode
     Schedulable Scheduled Silent SpendCeiling SpotInterruption Stalled Starting Stopping StrongerReservation
     TerminateFailed Terminating Throttled Undeliverable Underflow Unhealthy Unreachable Unschedulable Waiting
     Watching Withdrawn
