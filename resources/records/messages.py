@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 
-WHITESPACE = re.compile(r"\s+")
+LINE_BREAKS = re.compile(r"\s*[\r\n]+\s*")
 MOST_CHARACTERS = 500
 
 
 def on_one_line(message: str) -> str:
     """With a space for each line break."""
-    return WHITESPACE.sub(lambda run: " " if "\n" in run[0] or "\r" in run[0] else run[0], message.strip())
+    return LINE_BREAKS.sub(" ", message.strip())
 
 
 def shortened(message: str) -> str:
