@@ -1,4 +1,4 @@
-"""The request bodies of webhooks. Messages quote users' text, so each format turns off markup and mentions."""
+"""The request bodies of webhooks, with markup and mentions turned off because messages quote users' text."""
 
 from __future__ import annotations
 

@@ -71,7 +71,9 @@ class Destination(Frozen):
     """A mail address, or the secret with the URL of a webhook."""
 
     mail: Annotated[Text | None, AfterValidator(lambda value: None if value is None else _address(value))] = None
+    """An email address. Set exactly one of `mail` and `url`."""
     url: SecretKey | None = None
+    """The secret that holds a webhook URL."""
     format: Literal["json", "slack", "discord", "teams", "pagerduty"] = "json"
     """The request body that the webhook expects."""
 
@@ -92,18 +94,21 @@ class Destination(Frozen):
 
 
 class AlertSpec(Spec):
-    """`after` names conditions or reasons, with the seconds that they must last."""
+    """A rule that notifies people when a problem persists, and again when it is resolved."""
 
     to: Annotated[tuple[Destination, ...], Field(min_length=1, max_length=8)]
+    """Where notifications are sent."""
     after: dict[Text, Annotated[Number, Field(ge=0, le=31_536_000)]] = Field(default_factory=lambda: dict(AFTER))
+    """How many seconds a problem must last before it is reported, by condition or reason. If set, it replaces all of
+    the default rules."""
     selector: Annotated[Text, AfterValidator(valid_selector)] = ""
-    """Labels of the resources."""
+    """A label selector that restricts the alert to matching resources, such as `team=shop`."""
     repeat_hours: Annotated[Number, Field(ge=0, le=8760)] = 24
-    """A problem is reported again after this time; with 0 never."""
+    """The interval at which an unresolved problem is reported again. 0 disables reminders."""
     resolve_after_seconds: Annotated[Number, Field(ge=0, le=86_400)] = RESOLVE_AFTER_SECONDS
     """How long a reported problem must stay clear before its end is reported."""
     scope: Literal["project", "all"] = "project"
-    """`all`: those of every project, and of pools and nodes."""
+    """`project` covers the alert's own project. `all` covers every project, and also pools and nodes."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -116,57 +121,71 @@ class AlertSpec(Spec):
 
 
 class ReportedProblem(Frozen):
-    """A problem that a message has named. `resource` is KIND/NAME, with the project before it if it has one."""
+    """A problem that a notification has reported."""
 
     uid: Text
+    """The UID of the affected resource."""
     resource: Text
+    """The affected resource as KIND/NAME, preceded by its project if it has one."""
     condition: Text
+    """The condition or reason that was reported."""
     since: Instant
+    """When the problem began."""
     sent_at: Instant
+    """When it was last reported."""
     message: Int = 0
-    """The number of the message that first named it, which identifies its PagerDuty incident."""
+    """The number of the notification that first reported it, which identifies its PagerDuty incident."""
     cleared_at: Instant | None = None
-    """Since when it has been clear. It stays open until `resolveAfterSeconds` have passed."""
+    """When it cleared. It stays open until `resolveAfterSeconds` have passed."""
     undelivered: Bool = False
-    """A message was given up, so the next one names it again."""
+    """Whether the next notification must repeat it, because the last one could not be delivered."""
 
 
 class Delivery(Frozen):
-    """What one destination knows."""
+    """The delivery state of one destination."""
 
     to: Text
+    """The email address, or the name of the secret that holds the URL."""
     generation: Int = 0
-    """The generation of the alert whose first message it got."""
+    """The generation of the alert for which the destination received its first notification."""
     message: Int = 0
-    """The number of its last message."""
+    """The sequence number of its last notification."""
     sent_at: Instant | None = None
-    """When its last message was queued."""
+    """When its last notification was queued."""
     delivered_at: Instant | None = None
-    """When it last accepted a message."""
+    """When it last accepted a notification."""
     problem: Text = ""
-    """Why its last message has not been delivered."""
+    """Why its last notification has not been delivered."""
     reported: tuple[ReportedProblem, ...] = ()
+    """The unresolved problems that were reported to it."""
     ended: tuple[ReportedProblem, ...] = ()
-    """The problems whose end its last message tells, until that is delivered."""
+    """The problems that its last notification reports as resolved, until that is delivered."""
 
 
 class WatchedProblem(Frozen):
-    """A problem that the alert reports if it lasts until `due_at`."""
+    """A current problem that the alert is tracking."""
 
     resource: Text
+    """The affected resource."""
     reason: Text
+    """The condition or reason."""
     due_at: Instant
+    """When the problem is reported if it persists."""
 
 
 class AlertStatus(Status):
-    """`open` counts the problems that have lasted long enough. `problems` lists those that are due first."""
+    """The observed state of an alert."""
 
     open: Int = 0
+    """The number of problems that have lasted long enough to be reported."""
     problems: tuple[WatchedProblem, ...] = ()
+    """The current problems that are due first."""
     messages: Int = 0
+    """The total number of notifications."""
     last_sent_at: Instant | None = None
-    """When a destination last accepted a message."""
+    """When a destination last accepted a notification."""
     deliveries: tuple[Delivery, ...] = ()
+    """The delivery state of each destination."""
 
 
 class Alert(Resource[AlertSpec, AlertStatus]):

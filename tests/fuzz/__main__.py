@@ -1,4 +1,6 @@
-"""Fuzzes our parsers with atheris: python -m tests.fuzz [TARGET] [SECONDS]
+"""Fuzzes our parsers with atheris.
+
+    python -m tests.fuzz [TARGET] [SECONDS]
 
 Without a target, all of them run one after the other, for ten minutes each by default. The corpus is kept in
 .fuzz/TARGET, and a failing input is saved beside it: add that to tests/fuzz/test_targets.py. Exits 1 if a target fails.

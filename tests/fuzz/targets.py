@@ -1,4 +1,4 @@
-"""The fuzz targets: each feeds bytes to a parser and asserts what must hold for any input. None needs atheris."""
+"""The fuzz targets: each feeds bytes to a parser and asserts what must hold for any input."""
 
 from __future__ import annotations
 

@@ -114,6 +114,8 @@ def _covered_by(problem: Problem) -> tuple[tuple[str | None, str], ...]:
             return (problem.uid, "Ready"), (problem.owner, "Available"), (problem.owner, "CrashLooping")
         case "Unschedulable":
             return ((problem.uid, "RunOverdue"),)
+        case "RunOverdue":
+            return ((problem.uid, "Stalled"),)
         case _:
             return ()
 

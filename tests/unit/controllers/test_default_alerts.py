@@ -1,4 +1,4 @@
-"""With default settings, a job that never succeeds raises one alert. The job and the alert controller run together."""
+"""With default settings, a job that never succeeds raises one alert."""
 
 from __future__ import annotations
 
@@ -106,3 +106,11 @@ def test_a_crash_loop_is_not_reported_beside_the_outage_that_it_causes(condition
     watch.now = on.now + 60
     (sent,) = watch.run()
     assert [item["resource"] for item in sent.request["items"]] == expected
+
+
+def test_an_overdue_cron_job_that_is_reported_as_stalled_is_not_reported_again() -> None:
+    watch = Watch()
+    watch.problem("backup", "Stalled", reason="NoProgram")
+    watch.after(60).problem("backup", "RunOverdue", reason="NotStarted")
+    assert [one.request["subject"] for one in watch.after(240).run()] == ["rmctl: bundle/backup NoProgram"]
+    assert watch.after(3600).run() == []
