@@ -8,7 +8,15 @@ from typing import ClassVar
 
 from rmctl.controllers.kinds.alert.incidents import incident_events, limit_to_incidents
 from rmctl.controllers.kinds.alert.messages import message_of, name_of
-from rmctl.controllers.kinds.alert.news import MAX_REPORTED, after_message, key, news_for, with_clearing, with_outcome
+from rmctl.controllers.kinds.alert.news import (
+    MAX_REPORTED,
+    after_message,
+    covered_by,
+    key,
+    news_for,
+    with_clearing,
+    with_outcome,
+)
 from rmctl.controllers.message_requests import send
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.controller import Reader
@@ -104,20 +112,7 @@ def _watched(problems: Sequence[Problem], after: Mapping[str, float], now: float
     delays = ((after.get(one.reason, after.get(one.condition)), one) for one in problems)
     watched = [(one.since + seconds, one) for seconds, one in delays if seconds is not None]
     imminent = {key(one) for at, one in watched if at <= now + POLL_SECONDS}
-    return [(at, one) for at, one in watched if imminent.isdisjoint(_covered_by(one))]
-
-
-def _covered_by(problem: Problem) -> tuple[tuple[str | None, str], ...]:
-    """The keys of the problems that make this one redundant."""
-    match problem.condition:
-        case "CrashLooping":
-            return (problem.uid, "Ready"), (problem.owner, "Available"), (problem.owner, "CrashLooping")
-        case "Unschedulable":
-            return ((problem.uid, "RunOverdue"),)
-        case "RunOverdue":
-            return ((problem.uid, "Stalled"),)
-        case _:
-            return ()
+    return [(at, one) for at, one in watched if imminent.isdisjoint(covered_by(one))]
 
 
 def _next_message(

@@ -28,6 +28,19 @@ def key(problem: Problem | ReportedProblem) -> tuple[str, str]:
     return problem.uid, problem.condition
 
 
+def covered_by(problem: Problem) -> tuple[tuple[str | None, str], ...]:
+    """The keys of the problems that make this one redundant."""
+    match problem.condition:
+        case "CrashLooping":
+            return (problem.uid, "Ready"), (problem.owner, "Available"), (problem.owner, "CrashLooping")
+        case "Unschedulable":
+            return ((problem.uid, "RunOverdue"),)
+        case "RunOverdue":
+            return ((problem.uid, "Stalled"),)
+        case _:
+            return ()
+
+
 def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
     """Apply the outcome of the last message. If it was given up, the next message repeats everything."""
     if record is None:
@@ -53,14 +66,15 @@ def with_clearing(delivery: Delivery, problems: Sequence[Problem], now: float) -
 
 def news_for(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: float) -> News:
     reported = {key(one): one for one in delivery.reported}
+    told = {key(one) for one in delivery.reported if not one.undelivered}
     repeat_seconds = spec.repeat_hours * HOUR
     fresh, lasting, capacity = [], [], MAX_REPORTED - len(reported)
     for problem in due:
         last = reported.get(key(problem))
         if last is None:
-            if capacity > 0:
+            if capacity > 0 and told.isdisjoint(covered_by(problem)):  # the covering problem may be flapping
                 fresh.append(problem)
-            capacity -= 1
+                capacity -= 1
         elif last.undelivered:
             fresh.append(problem)
         elif repeat_seconds and now >= last.sent_at + repeat_seconds:

@@ -114,3 +114,5 @@ def test_an_overdue_cron_job_that_is_reported_as_stalled_is_not_reported_again()
     watch.after(60).problem("backup", "RunOverdue", reason="NotStarted")
     assert [one.request["subject"] for one in watch.after(240).run()] == ["rmctl: bundle/backup NoProgram"]
     assert watch.after(3600).run() == []
+    watch.problems[0] = watch.problems[0]._replace(since=watch.now)  # each run tries the program again
+    assert watch.after(60).run() == []
