@@ -1,4 +1,4 @@
-"""`python -m tests.overload`: oversized requests against a real server under a 2 GB memory cap.
+"""`./dev overload`: oversized requests against a real server under a 2 GB memory cap.
 
 Each request must be answered or refused as expected, while a concurrent write never waits for 2 seconds and a job that
 stops on disconnect keeps its process. Prints a table, and exits 1 on a miss. Arguments select cases by substring.

@@ -34,8 +34,9 @@ def test_an_unknown_verb_gets_the_usage(arguments: list[str]) -> None:
     """Before anything is installed, and every verb is in it."""
     ran = subprocess.run([str(ROOT / "dev"), *arguments], capture_output=True, text=True, check=False)
     told = re.findall(r"^  (\w+)", ran.stderr, re.MULTILINE)
-    every = "bench check crash defects demo docs failover golden mutants night rmctl screenshot setup sim test".split()
-    assert (ran.returncode, ran.stdout, sorted(told)) == (64, "", every)
+    every = "bench check crash defects demo docs failover fuzz golden mutants night overload"
+    every += " rmctl screenshot setup sim soak test"
+    assert (ran.returncode, ran.stdout, sorted(told)) == (64, "", every.split())
 
 
 def test_the_tree_names_no_registry_and_no_machine() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.agent_world import World, a_world, alive
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio]
 
 CHECK_ALWAYS = "from rmctl.agent.server import session; session.DIRECTORY_CHECK_SECONDS = 0"
 

@@ -14,7 +14,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
 from tests.support.agent_world import World, a_world, alive
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio]
 
 SECRET = "correct-horse-battery"
 CHECK = 'echo "$${#PW}" >> probed; test -n "$PW"'

@@ -216,7 +216,6 @@ def test_what_a_killed_server_left_of_a_copy_goes_with_the_next_one(site: Site, 
     assert [path.name for path in beside.iterdir()] == ["schema-0000-1.db"]
 
 
-@pytest.mark.slow
 def test_a_restore_recognizes_completed_jobs_and_lists_those_that_it_would_start_again(
     site: Site, tmp_path: Path
 ) -> None:

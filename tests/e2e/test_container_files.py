@@ -12,9 +12,9 @@ from rmctl.controllers.providers.agent_commands import File, StartJob, WriteFile
 from rmctl.resources.records.effect import Applied, Unknown
 from tests.support import container_engine
 from tests.support.agent_world import World
-from tests.support.container_engine import Site, an_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, start
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
 SHOW = "busybox cat /etc/app.conf /rmctl/own"
 KEY = "echo $(busybox cat /tls/key); busybox stat -c '%u %a' /tls/key"

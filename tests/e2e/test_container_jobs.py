@@ -21,10 +21,10 @@ from tests.architecture.tree import ROOT
 from tests.support import container_engine
 from tests.support.agent_world import World, alive, gone
 from tests.support.cli_runs import Ran
-from tests.support.container_engine import PASSWORD, USER, Site, an_engine, running_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine, start
 from tests.support.fleet import Fleet, a_fleet
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
 PYTHON = str(Path(sys.executable).resolve())
 OF_PYTHON = {path: str(Path(path).resolve()) for path in ("/usr", "/lib", "/lib64", sys.base_prefix, str(ROOT))}

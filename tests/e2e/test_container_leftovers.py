@@ -14,9 +14,9 @@ from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
 from rmctl.resources.records.effect import Applied
 from tests.support import container_engine
 from tests.support.agent_world import World
-from tests.support.container_engine import Site, an_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, start
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.needs("podman", "root")]
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
 WITHOUT_PRIVILEGES = "from tests.support.privileges import drop_capabilities; drop_capabilities()"
 LEAVE_FILES = """echo found: $(busybox find /rmctl /data -type f)

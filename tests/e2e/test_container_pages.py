@@ -7,10 +7,13 @@ import shlex
 import textwrap
 from pathlib import Path
 
+import pytest
+
 from tests.architecture.tree import ROOT
-from tests.support.container_engine import an_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, an_engine
 from tests.support.fleet import a_fleet
 
+pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
 IMAGE = re.compile(r"(--image |image: )\S+")
 UNMARKED = re.compile(r"^    (rmctl (?:run --image|run --node|secret set) .*)|Then run `(.*)`", re.MULTILINE)
 PROGRAMS = {

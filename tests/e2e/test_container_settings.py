@@ -16,9 +16,9 @@ from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob, Stop
 from rmctl.resources.records.effect import Applied, Rejected
 from tests.support import container_engine
 from tests.support.agent_world import World, attempt
-from tests.support.container_engine import PASSWORD, USER, Site, an_engine, running_engine, start
+from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine, start
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
 GPUS = [f"GPU-7c1e2f3a-1111-2222-3333-44445555666{index}" for index in range(2)]
 

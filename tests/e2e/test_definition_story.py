@@ -99,6 +99,7 @@ def serve(fleet: Fleet) -> None:
 
 
 @pytest.mark.req("T47", "T48", "T54")
+@pytest.mark.quick
 def test_a_resource_of_a_kind_in_one_file_lives_and_goes(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)

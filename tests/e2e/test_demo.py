@@ -13,7 +13,6 @@ from rmctl.cli.errors import CliError
 from tests.support.demo import run_once
 
 
-@pytest.mark.slow
 def test_the_cloud_demo_launches_instances_for_its_jobs_and_terminates_them(golden: Callable[[str, str], None]) -> None:
     code, output, errors = run_once("--cloud")
     assert (code, errors) == (0, "")

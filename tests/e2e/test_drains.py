@@ -92,6 +92,7 @@ def test_jobs_that_fit_nowhere_are_named_and_stay_when_the_time_is_up(fleet: Fle
     assert read(fleet, "job/ch/primary/j0")["status"]["restarts"]["lastHour"] == 0
 
 
+@pytest.mark.quick
 def test_two_drains_never_take_both_copies_of_a_bundle(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")

@@ -77,6 +77,7 @@ def get(fleet: Fleet, *words: str):
 
 
 @pytest.mark.req("F9", "F12", "F29", "F251", "F252")
+@pytest.mark.quick
 def test_two_jobs_get_one_machine_which_is_given_back_once_it_stands_empty(cloud):
     fleet, site = cloud
     planned = fleet.rmctl("plan", "-f", "-", stdin=FLEET)

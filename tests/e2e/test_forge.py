@@ -255,6 +255,7 @@ def fleet(serving: Serving) -> Iterator[Fleet]:
 
 
 @pytest.mark.req("CA1", "T57")
+@pytest.mark.quick
 def test_a_pull_request_goes_from_red_checks_to_merged(serving: Serving, fleet: Fleet) -> None:
     """The answer of its merge is lost on the way, and its credential is written down nowhere."""
     serving.pull.checks, serving.pull.mends = {"build": "success", "test": "failure"}, ("test",)

@@ -11,6 +11,8 @@ from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.http_serving import API, Served, a_document, serving
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def served() -> Iterator[Served]:

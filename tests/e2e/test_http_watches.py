@@ -12,6 +12,8 @@ from rmctl.store import changes
 from tests.support.builders import a_bundle
 from tests.support.http_serving import API, Served, a_document, serving
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def served() -> Iterator[Served]:

@@ -14,9 +14,9 @@ from rmctl.resources.records.effect import Answer, Applied, Deferred
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 from tests.support.agent_world import World, a_world
-from tests.support.container_engine import Site, an_engine, running_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, running_engine
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 WORDS = b"of an image"
 
 

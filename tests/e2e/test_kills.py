@@ -97,6 +97,7 @@ def one_each(stage: Stage) -> dict[str, int]:
 
 
 @pytest.mark.req("F124", "F125")
+@pytest.mark.quick
 def test_a_killed_job_comes_back_once_and_is_counted(stage: Stage) -> None:
     before = one_each(stage)
     os.kill(before["pair.primary.hold"], signal.SIGKILL)
@@ -109,6 +110,7 @@ def test_a_killed_job_comes_back_once_and_is_counted(stage: Stage) -> None:
     assert {name for name in after if after[name] != before[name]} == {"pair.primary.hold"}
 
 
+@pytest.mark.quick
 def test_a_killed_server_leaves_every_pid_and_counts_nothing(stage: Stage) -> None:
     before = one_each(stage)
     kill(stage.server)
@@ -118,6 +120,7 @@ def test_a_killed_server_leaves_every_pid_and_counts_nothing(stage: Stage) -> No
     assert {status["restarts"].get("failed", 0) for status in stage.jobs().values()} == {0}
 
 
+@pytest.mark.quick
 def test_a_killed_agent_adopts_what_it_had(stage: Stage) -> None:
     before = one_each(stage)
     for name, process in list(stage.agents.items()):

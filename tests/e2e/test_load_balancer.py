@@ -21,7 +21,7 @@ from tests.support.proxies import haproxy
 from tests.support.servers import Servers, some_servers
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.needs("postgres", "haproxy"), pytest.mark.slow]
+pytestmark = [pytest.mark.needs("postgres", "haproxy")]
 BALANCER = "127.0.0.9"
 IDLE_SECONDS = 2
 QUIET = SLEEPER.replace("NAME", "shop").replace(

@@ -27,7 +27,6 @@ VARYING = (
 )
 
 
-@pytest.mark.slow
 def test_every_command_prints_what_the_readme_shows(request: pytest.FixtureRequest) -> None:
     update = request.config.getoption("--update-golden")
     text = README.read_text(encoding="utf-8")

@@ -135,7 +135,6 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
 
 
 @pytest.mark.needs("postgres")
-@pytest.mark.slow
 def test_a_server_whose_database_is_silent_says_so_recovers_and_stops_on_sigterm() -> None:
     url = postgres.shared().create()
     with closing(Relay(url)) as proxy, some_servers(proxy.url, "a") as servers, servers.client("a") as client:

@@ -15,6 +15,7 @@ from tests.support.cli_runs import Ran
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.quick
 SHORT = """\
 apiVersion: rmctl/v1
 kind: bundle

@@ -15,7 +15,6 @@ from tests.support.fleet import Fleet, a_fleet
 from tests.support.released_data import forgetting_kinds, unpack, write_definition
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
 API = "/apis/rmctl/v1/namespaces/default"
 Apply = Callable[..., Ran]
 

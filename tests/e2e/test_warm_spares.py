@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.container_engine import Site, an_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine
 from tests.support.fleet import Fleet, a_fleet
 
+pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
 TEMPLATE = "apiVersion: rmctl/v1\nkind: template\nmetadata: {name: web}\nspec: {images: [IMAGE]}\n"
 
 

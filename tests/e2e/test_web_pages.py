@@ -17,6 +17,7 @@ from rmctl.store.capacity import ledger
 from tests.support.builders import a_job_spec
 from tests.support.http_serving import API, TOKEN, Served, a_document, serving
 
+pytestmark = pytest.mark.quick
 VOID = {"meta", "link", "br", "hr", "img", "input", "rect"}
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 

@@ -1,6 +1,6 @@
 """Fuzzes our parsers with atheris.
 
-    python -m tests.fuzz [TARGET] [SECONDS]
+    ./dev fuzz [TARGET] [SECONDS]
 
 Without a target, all of them run one after the other, for ten minutes each by default. The corpus is kept in
 .fuzz/TARGET, and a failing input is saved beside it: add that to tests/fuzz/test_targets.py. Exits 1 if a target fails.
@@ -31,7 +31,7 @@ def main(arguments: list[str]) -> int:
     with atheris.instrument_imports(include=["rmctl"]):
         from tests.fuzz.targets import TARGETS
     if len(arguments) > 1 or not set(arguments) <= set(TARGETS) or not seconds:
-        sys.exit(f"usage: python -m tests.fuzz [{'|'.join(TARGETS)}] [SECONDS]")
+        sys.exit(f"usage: ./dev fuzz [{'|'.join(TARGETS)}] [SECONDS]")
     if not arguments:  # libFuzzer exits the process, so each target needs its own
         command = [sys.executable, "-m", "tests.fuzz"]
         failed = [name for name in TARGETS if subprocess.call([*command, name, str(seconds)])]

@@ -23,6 +23,7 @@ from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.effect import Answer, Deferred
 from tests.support.agent_world import World, a_world
 
+CONTAINER_PROGRAMS = ("podman", "docker-registry", "busybox", "cni", "root")
 USER, PASSWORD = "ana", "secret-of-the-test"
 HASHED = "ana:$2y$04$FWrBe4t9qc9y4p5VyiL9h.iVCA0HZgnLthBHlEkmTW3M8C0M5J9/K\n"
 ENGINE = """\
