@@ -1,4 +1,4 @@
-"""Removes the directory and the volumes of a deleted job. The supervisor decides when.
+"""Removes the directory and the volumes of a deleted job, when the supervisor asks for it.
 
 Both are named after the job, so a new job of the same name would find whatever a failed removal leaves. These paths in
 the agent's data directory prevent that, also across restarts:
