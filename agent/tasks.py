@@ -1,4 +1,4 @@
-"""Background tasks of the agent. A task that fails is recovered, or it ends the agent; it is never just logged."""
+"""Background tasks of the agent, whose failure is either recovered from or ends the agent."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ from rmctl.agent.jobs.environment import resolve_files
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.job_files import FileFolders
+from rmctl.agent.jobs.prepared import PreparedFiles
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.agent.order import JobFile, Order
 
@@ -26,6 +27,7 @@ class InstanceFiles:
         self._address = address
         self._images = images
         self._memory = SecretMemory(data)
+        self.prepared = PreparedFiles(self._memory)
 
     async def write(self, order: Order, folder: Folder, files: Sequence[JobFile]) -> Mapping[str, str]:
         """Write the files of an instance that starts, and return the mounts of its container.

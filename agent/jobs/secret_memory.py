@@ -39,10 +39,17 @@ class SecretMemory:
         with self._lock:
             for made in (folder, folder / instance):
                 made.mkdir(mode=PRIVATE_FOLDER, exist_ok=True)
-        found = folder.lstat()
-        if found.st_uid != os.getuid() or found.st_mode & 0o777 != PRIVATE_FOLDER:
+        if not _is_private(folder):
             raise PermissionError(errno.EPERM, f"others may enter {folder}: remove it")
         return folder / instance
+
+    def list_all(self) -> list[Path]:
+        """The directories of all instances, ignoring any that another user could have created."""
+        directories: list[Path] = []
+        for folder in self._folders:
+            with suppress(OSError):
+                directories += sorted(folder.iterdir()) if _is_private(folder) else ()
+        return directories
 
     def remove(self, instance: str) -> None:
         """Remove the folder of an instance, and the one above it with the last of them."""
@@ -57,6 +64,11 @@ class SecretMemory:
             with suppress(OSError):
                 for name in {path.name for path in folder.iterdir()} - set(alive):
                     self.remove(name)
+
+
+def _is_private(folder: Path) -> bool:
+    found = folder.lstat()
+    return found.st_uid == os.getuid() and found.st_mode & 0o777 == PRIVATE_FOLDER
 
 
 def is_in_memory(place: Path) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -26,11 +25,11 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.instance_files import InstanceFiles
 from rmctl.agent.jobs.instance_table import InstanceTable
 from rmctl.agent.jobs.job_data import JobData
-from rmctl.agent.jobs.job_files import masked
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.orphans import find_instances, stop_orphans
+from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.order import Applied, Deferred, JobFile, Order, Outcome, Rejected, folder_name, job_of
 from rmctl.agent.shim import cgroups
@@ -49,19 +48,6 @@ MAX_READOPTIONS, READOPTION_WINDOW_SECONDS = 3, 60.0
 log = structlog.get_logger()
 
 Report = Callable[[Instance], Awaitable[None]]
-
-
-@dataclass(frozen=True)
-class Prepared:
-    """What an admitted instance gets when it starts: its environment, its secrets and its files."""
-
-    env: dict[str, str]
-    secrets: Mapping[str, str] = field(repr=False)
-    files: Sequence[JobFile] = ()
-
-    @property
-    def masked(self) -> Mapping[str, str]:
-        return masked(self.secrets, self.files)
 
 
 class Supervisor:
@@ -143,6 +129,9 @@ class Supervisor:
         await to_thread.run_sync(remove_sockets, self._data, [path.name for path in found])
         for path in found:
             await self._adopt(Folder(path))
+        for order, given in await self._files.prepared.load_all():
+            if self._table.find(order.instance) is None:
+                await self._hold(self._add_instance(order, given), given)
         self.orphans = frozenset(await to_thread.run_sync(find_instances)) - {
             instance.facts.id for instance in self.instances()
         }
@@ -184,8 +173,7 @@ class Supervisor:
     ) -> Outcome:
         """Start an instance. Repeating the call returns the running one. `image` is set if it runs as a container.
 
-        With `prepare` it only reserves its resources and ports, until `start_prepared`. A prepared instance is kept in
-        memory, as its secrets are, so that it does not survive a restart of the agent.
+        With `prepare` it only reserves its resources and ports, until `start_prepared`.
         """
         known = self._table.find(order.instance)
         if known is not None:
@@ -194,7 +182,6 @@ class Supervisor:
             return Deferred("this instance still runs, without its folder, and must stop first", RETRY_SECONDS)
         if not self._instances.is_dir():
             return Rejected(FOLDER_GONE, "the agent's folder is gone")
-        folder = Folder(self._instances / order.instance)
         if image is not None:
             await self._images.refresh()
         if (delay := await self._remove_predecessors(order)) is not None:
@@ -208,14 +195,25 @@ class Supervisor:
         pulled = Applied() if image is None else self._images.pull(image)
         if isinstance(pulled, Deferred):
             return Rejected(NO_IMAGE, pulled.detail) if pulled.code == LASTS else pulled
-        context = LaunchContext(given.env, Mask(given.masked.values()))
-        instance = self._make_instance(order, folder, first_facts(order, self._node), context)
-        self._table.add(instance)
+        instance = self._add_instance(order, given)
         if prepare:
-            self._prepared[order.instance] = given
-            await instance.change(state="prepared")
+            await self._files.prepared.save(order, given)
+            await self._hold(instance, given)
             return Applied()
         return await self._begin(instance, given)
+
+    def _add_instance(self, order: Order, given: Prepared) -> JobInstance:
+        folder, context = (
+            Folder(self._instances / order.instance),
+            LaunchContext(given.env, Mask(given.masked.values())),
+        )
+        instance = self._make_instance(order, folder, first_facts(order, self._node), context)
+        self._table.add(instance)
+        return instance
+
+    async def _hold(self, instance: JobInstance, given: Prepared) -> None:
+        self._prepared[instance.order.instance] = given
+        await instance.change(state="prepared")
 
     async def start_prepared(self, instance_id: str) -> Outcome:
         """Start a prepared instance. Repeating the call returns the running one."""

@@ -1,4 +1,4 @@
-"""The newest epoch of the server's database that this agent has seen. Each restore raises it."""
+"""The newest epoch of the server's database that this agent has seen; each restore raises it."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def cards(*sick: int) -> str:
     return json.dumps(listed)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def fleet() -> Iterator[Fleet]:
     with a_fleet() as made:
         made.server()

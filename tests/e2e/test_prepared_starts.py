@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.agent.errors import CANCELLED, NO_CAPACITY, NOT_PREPARED, PORT_TAKEN
+from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.controllers.providers.agent_commands import StartJob, StartPrepared
 from rmctl.resources.records.effect import Applied, Rejected
 from tests.support.agent_world import World, a_world
@@ -100,13 +101,34 @@ async def test_a_prepared_instance_holds_its_ports(world: World):
     assert answer == Rejected(f"8123/tcp is declared by {job.job}", PORT_TAKEN)
 
 
-async def test_another_agent_on_the_folder_knows_nothing_of_what_was_prepared(world: World):
-    """Its secrets were in memory alone; the server hears that it has ended."""
+async def test_a_prepared_instance_survives_an_agent_restart_and_its_secrets_stay_off_the_disk(world: World):
+    agent = await world.agent(capacity=2.0)
+    job = world.job(
+        command=COMMAND, secretEnv={"WORD": {"secret": "s", "key": "k"}}, requirements={"requiredCapacity": 1.5}
+    )
+    job = replace(job, secrets={"WORD": "hush-hush"})
+    await world.send(prepared(job))
+    await world.state(job, "prepared")
+    await agent.kill()
+    assert [path for path in agent.data.rglob("*") if path.is_file() and b"hush-hush" in path.read_bytes()] == []
+    agent = await world.agent(capacity=2.0)
+    refused = await world.send(world.job(command=COMMAND, requirements={"requiredCapacity": 1}))
+    assert refused.code == NO_CAPACITY
+    assert isinstance(await world.send(begin(job)), Applied)
+    running = await world.state(job, "ready")
+    await agent.kill()
+    await world.agent(capacity=2.0)
+    assert await world.send(begin(job)) == Applied(f"{job.job_uid}:begin/1/1", {"pid": running.pid})
+    assert (world.work(job) / "starts").read_text() == "hush-hush\n"
+
+
+async def test_a_prepared_instance_ends_with_the_memory_of_its_machine(world: World):
     agent = await world.agent()
     job = world.job(command=COMMAND)
     await world.send(prepared(job))
     await world.state(job, "prepared")
     await agent.kill()
+    SecretMemory(agent.data).sweep(())
     await world.agent()
     ended = await world.state(job, "exited")
     assert (ended.reason, ended.pid) == ("lost with its agent's memory", None)

@@ -1,0 +1,64 @@
+"""Instances that were admitted for a move, and are waiting for the command to start."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+
+import structlog
+from anyio import to_thread
+
+from rmctl.agent.errors import Refusal
+from rmctl.agent.jobs.job_files import masked
+from rmctl.agent.jobs.secret_memory import SecretMemory
+from rmctl.agent.order import JobFile, Order, from_document
+from rmctl.agent.shim.files import read_json, replace_json
+
+FILE = ".prepared.json"
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Prepared:
+    """What an admitted instance gets when it starts: its environment, its secrets and its files."""
+
+    env: dict[str, str] = field(repr=False)
+    secrets: Mapping[str, str] = field(repr=False)
+    files: Sequence[JobFile] = ()
+
+    @property
+    def masked(self) -> Mapping[str, str]:
+        return masked(self.secrets, self.files)
+
+
+class PreparedFiles:
+    """Saves prepared instances beside their secret files, so that they outlive the agent and never reach the disk."""
+
+    def __init__(self, memory: SecretMemory) -> None:
+        self._memory = memory
+
+    async def save(self, order: Order, prepared: Prepared) -> None:
+        """If that fails, the instance still starts, unless the agent restarts first."""
+        document = {
+            "order": order.to_document(),
+            "env": prepared.env,
+            "secrets": dict(prepared.secrets),
+            "files": [asdict(file) for file in prepared.files],
+        }
+        try:
+            await to_thread.run_sync(lambda: replace_json(self._memory.open(order.instance) / FILE, document))
+        except (OSError, Refusal) as error:
+            log.warning("cannot save a prepared instance", instance=order.instance, error=str(error))
+
+    async def load_all(self) -> list[tuple[Order, Prepared]]:
+        """Includes instances that have started since, until their secret files are removed."""
+        documents = await to_thread.run_sync(lambda: [read_json(path / FILE) for path in self._memory.list_all()])
+        return [
+            (
+                from_document(saved["order"]),
+                Prepared(saved["env"], saved["secrets"], tuple(JobFile(**file) for file in saved["files"])),
+            )
+            for saved in documents
+            if saved is not None
+        ]
