@@ -1,4 +1,4 @@
-"""The `metadata` of a resource on the wire. These models only describe it: `wire.metadata_of` writes it."""
+"""The `metadata` of a resource on the wire, which these models describe and `wire.metadata_of` writes."""
 
 from __future__ import annotations
 

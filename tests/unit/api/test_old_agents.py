@@ -19,6 +19,7 @@ from rmctl.resources.records.effect import NO_PROGRAM, Effect, Rejected
 from rmctl.store import effects, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.db import tables
+from rmctl.store.maintenance import epochs
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.fake_environment import Clocked
@@ -58,7 +59,7 @@ def test_an_upgraded_agent_is_asked_again_immediately(again: Hello, avoided: lis
     with closing(Store.in_memory(clock)) as store, bypass_writer(store) as tx:
         resources.create(tx, POOL, a_pool())
         node_credentials.issue_join(tx, FIRST.join_token, "old", pool="local", labels={})
-        assert isinstance(accept_hello(tx, FIRST, ""), Welcomed)
+        assert isinstance(accept_hello(tx, FIRST, epochs.get(tx), ""), Welcomed)
         refusals = tuple(Refusal(node=node, reason="too old", at=tx.now) for node in ("old", "other"))
         job = resources.replace_status(tx, resources.create(tx, JOB, a_job_spec()), JobStatus(refusals=refusals))
         start = effects.record(
@@ -67,6 +68,6 @@ def test_an_upgraded_agent_is_asked_again_immediately(again: Hello, avoided: lis
         effects.answer(tx, effects.claim_one(tx, start, token=clock.token, lease=5), Rejected("too old", NO_PROGRAM))
         tx.write(tables.queue.delete())
 
-        assert isinstance(accept_hello(tx, again, ""), Welcomed)
+        assert isinstance(accept_hello(tx, again, epochs.get(tx), ""), Welcomed)
         assert [refusal.node for refusal in resources.get(tx, JOB).status.refusals] == avoided
         assert ("job" in {row.kind for row in queue.list_all(tx)}) is due
