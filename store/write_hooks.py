@@ -13,7 +13,7 @@ from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.node_service import PROJECT, SERVICES_FINALIZER, NodeService
+from rmctl.resources.kinds.node_service import SERVICES_FINALIZER, NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import uses_label
@@ -26,17 +26,12 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import machines, sold_out
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.resource_rows import resource_of
-from rmctl.store.specs import labels
+from rmctl.store.specs import labels, template_users
 
 _forget_machine = prepared(delete(machines).where(machines.c.node == bindparam("n")))
 _ask_again = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
 """A changed pool may order machines that its cloud has refused to it as it was."""
-_bundles = prepared(
-    select(table).where(table.c.kind == "bundle", table.c.project == bindparam("p")).order_by(table.c.name)
-)
 _labelled = prepared(labels.select_labelled(table))
-_nodes = prepared(select(table).where(table.c.kind == "node").order_by(table.c.name))
 _services = prepared(select(table).where(table.c.kind == "node-service").order_by(table.c.name))
 GATHER_SECONDS = 0.2
 
@@ -46,6 +41,7 @@ def after_write(tx: Tx, resource: Resource[Any, Any]) -> None:
 
     All of it happens in the same transaction, so that a bundle that is being reconciled meanwhile is reconciled again.
     """
+    template_users.record(tx, resource)
     match resource:
         case Node():
             change = ledger.block if resource.spec.cordoned else ledger.unblock
@@ -213,12 +209,5 @@ def _wake_services(tx: Tx) -> None:
 
 def _wake_users(tx: Tx, template: Resource[Any, Any]) -> None:
     """Wake the bundles of the project that use the template, and the spares that hold its images."""
-    for bundle in map(resource_of, tx.execute(_bundles, {"p": template.project})):
-        if any(template.name == (entry.template or entry.job_name) for entry in bundle.spec.jobs):
-            queue.enqueue(tx, bundle.ref)
-    for service in map(resource_of, tx.execute(_services)):
-        if template.project == PROJECT and template.name == (service.spec.job.template or service.name):
-            queue.enqueue(tx, service.ref)
-    for node in map(resource_of, tx.execute(_nodes)):
-        if node.spec.spare is not None and template.name in node.spec.spare.warm_for:
-            queue.enqueue(tx, node.ref)
+    for user in template_users.find(tx, template.ref):
+        queue.enqueue(tx, user)

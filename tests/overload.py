@@ -43,6 +43,10 @@ def bundles(name: str, number: int, **entry: Any) -> Callable[[], list[dict[str,
     return lambda: [a_document(name=f"{name}-{at}", spec=a_bundle(job, pool="default")) for at in range(number)]
 
 
+def templates(number: int, program: str) -> Callable[[], list[dict[str, Any]]]:
+    return lambda: [a_document("template", f"t-{at}", {"command": [program]}) for at in range(number)]
+
+
 def unclosed(repeats: int) -> Callable[[], list[dict[str, Any]]]:
     return bundles(f"unclosed-{repeats}", 1, env={"A": "${" * repeats})
 
@@ -59,6 +63,8 @@ CASES = (
     Case('apply, "${" x 500,000', "batch", unclosed(500_000), 422),
     Case("apply, 50,000 bundles of 1 job", "batch", bundles("b", 50_000), 413),
     Case("apply, 5,000 bundles of 1 job", "batch", bundles("b", 5000), 200),
+    Case("apply, 5,000 templates", "batch", templates(5000, "true"), 200),
+    Case("apply, 5,000 changed templates", "batch", templates(5000, "false"), 200),
     Case("apply, 160 bundles of 64 jobs", "batch", bundles("c", 160, count=64), 200),
 )
 """Applies that succeed come last: the server reconciles their jobs from then on."""

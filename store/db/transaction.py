@@ -97,6 +97,7 @@ class Tx:
         "new_uuid",
         "notes",
         "now",
+        "scratch",
         "writable",
     )
 
@@ -123,6 +124,8 @@ class Tx:
         self.new_uuid = new_uuid or _no_uuid
         self.notes: list[object] = []
         self.corrupt_rows: dict[Ref, None] | None = None
+        self.scratch: dict[Hashable, Any] = {}
+        """Values derived from the store. A nested part starts without them, and discards those of its parent."""
 
     @property
     def server(self) -> str:
@@ -211,6 +214,7 @@ class Tx:
         Raises TransactionLost if the database gave up the whole transaction.
         """
         kept = self.kept
+        self.scratch.clear()
         part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, kept=kept)
         mark = (0, 0, 0) if kept is None else kept.mark()
         self._change_part(self.buffer.begin_part)

@@ -22,6 +22,7 @@ from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import template_users
 
 Stored = Resource[Any, Any]
 EXPERIMENTS = "experiments"
@@ -133,10 +134,11 @@ def interrupted_jobs(tx: Tx, written: Stored, lookups: Lookups) -> Interrupted:
         case "bundle":
             return _interrupted_by_bundle(tx, written, lookups)
         case "template":
+            users = (resources.find(tx, ref) for ref in template_users.find(tx, written.ref) if ref.kind == "bundle")
             bundles = [
                 _interrupted_by_bundle(tx, bundle, lookups)
-                for bundle in resources.list_all(tx, "bundle", written.project)
-                if written.name in template_names(bundle.spec)
+                for bundle in users
+                if bundle is not None and written.name in template_names(bundle.spec)
             ]
             return Interrupted(
                 tuple(job for found in bundles for job in found.restarts),

@@ -12,9 +12,11 @@ from rmctl.api.http.memo import Memo
 from rmctl.api.http.resources.references import References
 from rmctl.controllers import admission
 from rmctl.resources.names import Ref
-from rmctl.store import resources
+from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, has_new_spec
+from rmctl.store.resource_rows import resource_of
+from rmctl.store.specs import template_users
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, Served, a_document, serving
 
@@ -135,3 +137,20 @@ def test_a_plan_that_runs_past_its_deadline_is_refused(served, monkeypatch):
     monkeypatch.setattr("rmctl.api.http.threads.DRAFT_SECONDS", -1.0)
     answer = served.client.post(f"{API}/plan", json={"documents": [a_document()]})
     assert (answer.status_code, answer.json()["reason"]) == (504, "Timeout")
+
+
+def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
+    def templates(program: str) -> list[dict[str, Any]]:
+        return [a_document("template", f"t-{at}", {"command": [program]}) for at in range(20)]
+
+    with serving() as served:
+        served.put_pool()
+        served.apply(*templates("true"), *bundles("user", 10, template="t-7"), *bundles("other", 10))
+        served.store.write(lambda tx: [queue.remove(tx, bundle.ref) for bundle in resources.list_all(tx, "bundle")])
+        rows = []
+        monkeypatch.setattr(template_users, "resource_of", lambda row: rows.append(row) or resource_of(row))
+        assert served.apply(*templates("false")).status_code == 200
+        with served.store.read() as tx:
+            woken = {row.name for row in queue.list_all(tx) if row.kind == "bundle"}
+    assert woken == {f"user-{at}" for at in range(10)}
+    assert len(rows) == 2 * 20  # the rehearsal and the write
