@@ -19,6 +19,7 @@ from rmctl.store.resource_rows import resource_of
 from rmctl.store.specs import template_users
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, Served, a_document, serving
+from tests.support.stores import bypass_writer
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +90,7 @@ def test_a_large_apply_expands_no_bundle_in_the_writer(served, monkeypatch):
 
 
 def test_a_large_apply_with_an_error_never_takes_the_write_lock(served):
-    with served.store.transaction():
+    with bypass_writer(served.store):
         assert served.apply(*bundles("bad", 3, count=32, template="none")).status_code == 422
 
 
