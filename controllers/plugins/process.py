@@ -42,7 +42,7 @@ class Child:
             alive, life = os.pipe()
             given.callback(os.close, alive)
             self._life = kept.enter_context(os.fdopen(life, "wb", buffering=0))
-            self._mark = kept.enter_context(tempfile.TemporaryFile(prefix="rmctl-plugins-")).fileno()
+            self._mark = kept.enter_context(_scratch_file()).fileno()
             self._popen = _start((theirs.fileno(), alive, self._mark), memory_bytes, files)
             self._ended = kept.pop_all()
         self._channel = Channel(self._end)
@@ -86,6 +86,13 @@ class Child:
         except subprocess.TimeoutExpired:
             return "signal 9 that the kernel has not delivered yet"
         return f"exit code {code}" if code >= 0 else f"signal {-code}"
+
+
+def _scratch_file() -> IO[bytes]:
+    """In memory, so that it works on a full disk, unless this build of Python lacks `memfd_create`."""
+    if hasattr(os, "memfd_create"):
+        return os.fdopen(os.memfd_create("rmctl-plugins"), "r+b")
+    return tempfile.TemporaryFile(prefix="rmctl-plugins-")
 
 
 def _start(given: Sequence[int], memory_bytes: int, files: Sequence[str]) -> subprocess.Popen[bytes]:

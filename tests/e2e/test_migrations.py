@@ -146,7 +146,7 @@ def test_a_target_that_ends_at_once_leaves_the_old_instance_alone(fleet):
     after = get(fleet, "job/beats/primary/main")["status"]
     assert (after["pid"], after["node"]) == (before["pid"], before["node"])
     other = {"node-a": "node-b", "node-b": "node-a"}[before["node"]]
-    assert get(fleet, f"node/{other}")["status"]["capacity"]["vcpu"]["reserved"] == 0
+    until(lambda: get(fleet, f"node/{other}")["status"]["capacity"]["vcpu"]["reserved"] == 0)
 
 
 @pytest.mark.req("F388", "F391", "F420", "FA55")

@@ -168,6 +168,11 @@ def test_whatever_else_a_rule_does_is_its_nodes_reason(house, body, said):
     assert house(a_filter(body)).told() == {"a": f"is refused by f: {said}", "b": f"is refused by f: {said}"}
 
 
+def test_plugins_run_on_a_python_without_memfd_create(house, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    assert house(a_filter("return 'no'")).told()["a"] == "is refused by f: no"
+
+
 def test_what_a_rule_prints_goes_to_the_log_and_not_all_of_it(house):
     with structlog.testing.capture_logs() as told:
         asked = house(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
