@@ -17,7 +17,7 @@ from rmctl.cli.manifests.file_texts import insert_texts
 from rmctl.cli.server.settings import Cadence, Definitions, Placement, ServerSettings, Workflows
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
-from tests.architecture.tree import PACKAGES, ROOT, modules, shown
+from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, shown
 
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples" / "README.md"])
@@ -57,13 +57,15 @@ def test_every_page_is_in_a_table_of_contents() -> None:
 
 def test_every_event_is_on_the_page_of_events_and_no_other() -> None:
     """Types that are not written where the event is made are only checked the other way round."""
-    trees = [ast.parse(path.read_text(encoding="utf-8")) for path in modules(*PACKAGES)]
-    nodes = [node for tree in trees for node in ast.walk(tree)]
-    types = [node.args[0] for node in nodes if isinstance(node, ast.Call) and _called(node) == "Event" and node.args]
-    recorded = {text for type_ in types for text in _texts(ast.walk(type_))}
+    recorded, texts = set(), set()
+    for path in modules(*PACKAGES):
+        nodes = list(ast.walk(parsed(path)))
+        events = (node for node in nodes if isinstance(node, ast.Call) and _called(node) == "Event" and node.args)
+        recorded.update(text for event in events for text in _texts(ast.walk(event.args[0])))
+        texts.update(_texts(nodes))
     _, _, table = (ROOT / "docs" / "conditions.md").read_text(encoding="utf-8").partition("## Events")
     listed = {name for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)}
-    assert (recorded - listed, listed - set(_texts(nodes))) == (set(), set())
+    assert (recorded - listed, listed - texts) == (set(), set())
 
 
 def _called(call: ast.Call) -> str:

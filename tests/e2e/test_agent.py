@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import anyio.to_thread
 import pytest
 
 from rmctl.agent.jobs.handover import socket_path
@@ -20,6 +21,7 @@ from rmctl.resources.records.effect import Applied, Rejected
 from rmctl.resources.version import VERSION
 from rmctl.store import nodes, resources
 from tests.support.agent_world import World, a_world, alive, attempt, gone, once_there
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
 
@@ -128,6 +130,7 @@ async def test_an_agent_whose_folder_is_removed_says_so_starts_nothing_and_stops
     runs = await world.state(job, "ready")
     shutil.rmtree(agent.data)
     await world.until(lambda tx: "is gone" in nodes.facts(tx, "node-a").inventory.problem)
+    await anyio.to_thread.run_sync(until, lambda: world.connections.connected("node-a"))  # the Hello is stored first
     refused = await world.send(world.job(command=["sleep", "1000"]))
     assert isinstance(refused, Rejected)
     assert refused.code == "JOB_REJECTED_NO_FOLDER"

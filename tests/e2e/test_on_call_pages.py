@@ -16,6 +16,7 @@ from rmctl.store.db.transaction import Tx
 from tests.support.browser import Browser, browser
 from tests.support.builders import a_pool
 from tests.support.fleet import a_fleet
+from tests.support.http_serving import USER
 from tests.support.page_fleet import put
 from tests.support.page_scene import FAILING_JOB, HOSTILE_JOB, WAITING_JOB, Scene, a_scene
 
@@ -90,7 +91,7 @@ def test_five_tasks_of_a_person_on_call(scene, page):
     assert served.get("drains/batch-0014")["spec"]["reason"] == "new disks"
     with served.store.read() as tx:
         audited = events.list_for(tx, Ref("drain", "batch-0014"))
-    assert "root started the drain: new disks" in [event.message for event in audited]
+    assert f"{USER} started the drain: new disks" in [event.message for event in audited]
     assert page.complaints == []
 
 

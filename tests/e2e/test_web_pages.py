@@ -15,7 +15,7 @@ from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from tests.support.builders import a_job_spec
-from tests.support.http_serving import API, TOKEN, Served, a_document, serving
+from tests.support.http_serving import API, TOKEN, USER, Served, a_document, serving
 
 pytestmark = pytest.mark.quick
 VOID = {"meta", "link", "br", "hr", "img", "input", "rect"}
@@ -109,7 +109,7 @@ def test_the_page_of_a_resource_has_all_that_is_on_record(served):
     for title in ("Conditions", "Events", "Spec", "Status", "Metadata"):
         assert title in page.words
     assert '"pool": "local"' in page.words
-    assert ["AuditAppended", "root created generation 1"] in [row[1:] for row in page.cells]
+    assert ["AuditAppended", f"{USER} created generation 1"] in [row[1:] for row in page.cells]
 
 
 def test_the_page_of_a_job_shows_where_it_ran_and_leads_to_each_log(served):

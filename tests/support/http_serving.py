@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import socket
 import tempfile
 import threading
@@ -28,6 +29,8 @@ from tests.support.stores import open_store
 
 API = "/apis/rmctl/v1"
 TOKEN = "a-token-of-the-tests"
+USER = pwd.getpwuid(os.getuid()).pw_name
+"""The caller on the unix socket."""
 
 
 class Served:

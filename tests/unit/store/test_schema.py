@@ -134,6 +134,7 @@ def test_an_upgrade_killed_in_its_migration_completes_and_the_older_program_then
 
 
 @pytest.mark.req("S18")
+@pytest.mark.slow
 def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes_no_byte(
     data: Path, newer: Path, clock: Clocked
 ) -> None:
@@ -256,6 +257,7 @@ def forget_revision(data: Path) -> None:
     [lambda _data: None, merge_log, merge_by_hand, put_backup, forget_revision, diagnosis.check],
     ids=["killed", "stopped", "merged", "backup", "older release", "doctor"],
 )
+@pytest.mark.slow
 def test_a_database_that_lost_nothing_opens(data: Path, clock: Clocked, treat: Callable[[Path], object]) -> None:
     treat(data)
     for _ in range(2):
@@ -462,6 +464,7 @@ def test_the_files_of_migrations_are_named_for_their_revisions() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_server_with_nothing_to_migrate_does_not_import_alembic(tmp_path: Path) -> None:
     code = f"{OPEN}import rmctl.cli.server.composition\nprint('alembic' in sys.modules)"
     assert [run(code, tmp_path, ROOT / "migrations").stdout.split()[-1] for _ in range(2)] == ["True", "False"]
