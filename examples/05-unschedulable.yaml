@@ -2,7 +2,7 @@
 #
 #     rmctl why job/ultra-hd/primary/encode
 #
-# It starts as soon as a suitable node joins:
+# It starts as soon as a suitable node joins. This prints the command that starts the agent of such a node:
 #
 #     rmctl node join node-d --capacity 8 --capability nvenc
 apiVersion: rmctl/v1

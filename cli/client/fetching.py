@@ -16,6 +16,7 @@ from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.terminal import say
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, name, project_and_name, spec, status
+from rmctl.resources.names import JobKey, job_key
 
 RESERVATION_ORDER = 40
 """Before bundles, which may run in them."""
@@ -60,12 +61,26 @@ def select_targets(session: Session, kind: KindName, selector: str) -> list[Targ
 
     Raises UsageProblem for an empty selector, which would match everything.
     """
-    if not selector.strip():
-        raise UsageProblem("-l: the selector is empty; write one such as team=web")
-    items = sorted(fetch_all(session, kind, {"labelSelector": selector}).items, key=project_and_name)
+    items = _select(session, kind, selector)
     if not items:
         say(f"no {kind.plural} match {selector}" + (f" in project {session.project}" if kind.namespaced else ""))
     return [Target(kind, item["metadata"]["name"], key=item["metadata"].get("key", "")) for item in items]
+
+
+def select_jobs(session: Session, selector: str) -> list[JobKey]:
+    """The jobs that match, or else those of the bundles that match, since jobs do not inherit a bundle's labels."""
+    items = _select(session, JOB, selector)
+    if not items and (bundles := {name(bundle) for bundle in _select(session, BUNDLE, selector)}):
+        items = [job for job in fetch_all(session, JOB).items if spec(job).get("bundle") in bundles]
+    if not items:
+        say(f"no jobs or bundles match {selector} in project {session.project}")
+    return sorted(key for item in items if (key := job_key(item["metadata"]["name"])) is not None)
+
+
+def _select(session: Session, kind: KindName, selector: str) -> list[Document]:
+    if not selector.strip():
+        raise UsageProblem("-l: the selector is empty; write one such as team=web")
+    return sorted(fetch_all(session, kind, {"labelSelector": selector}).items, key=project_and_name)
 
 
 def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[Target]:

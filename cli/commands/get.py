@@ -14,7 +14,7 @@ from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
 from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.formats import FORMATS, emit, listed
 from rmctl.cli.output.tables import print_table
-from rmctl.cli.output.terminal import on_terminal, say
+from rmctl.cli.output.terminal import on_terminal, safe, say
 from rmctl.cli.views.summary import Layout, Summary, not_ready, summarize_plainly
 from rmctl.cli.views.wire import Document, namespace, project_and_name, title
 
@@ -104,7 +104,7 @@ def get(
         if found:
             _print(session, found, layout)
         else:
-            say(_nothing(session, wanted, problems=problems, finished=finished))
+            say(_nothing(session, wanted, query, problems=problems, finished=finished))
         if on_terminal() and not (named or all_projects):
             others = [target._replace(project=ALL_PROJECTS) for target in wanted if target.kind.namespaced]
             report_others(len(select(fetch_summaries(session, others, {**query, **elsewhere(session, fields)}))))
@@ -160,13 +160,15 @@ def _print(session: Session, found: list[Summary], layout: Layout) -> None:
         say(session.scope_commands(step, namespace(bad[0])))
 
 
-def _nothing(session: Session, wanted: list[Target], *, problems: bool, finished: int) -> str:
+def _nothing(session: Session, wanted: list[Target], query: dict[str, str], *, problems: bool, finished: int) -> str:
     """`finished` is the number of resources that `--all` would show."""
     names = ", ".join(target.kind.plural for target in wanted) if len(wanted) < 4 else "resources"
     in_one = any(target.kind.namespaced and target.project != ALL_PROJECTS for target in wanted)
     inside = f" in project {session.project}" if in_one else ""
     more = f"; --all shows {finished} that {'is' if finished == 1 else 'are'} over" if finished and not problems else ""
-    return f"no {names}{' with problems' if problems else ''}{inside}{more}"
+    selectors = ",".join(query[name] for name in ("labelSelector", "fieldSelector") if query.get(name))
+    matching = f" match {safe(selectors)}" if selectors else ""
+    return f"no {names}{' with problems' if problems else ''}{matching}{inside}{more}"
 
 
 def spares(context: typer.Context) -> int:

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, fetch_all, select_targets
+from rmctl.cli.client.fetching import fetch, fetch_all, select_jobs
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
@@ -25,7 +25,7 @@ from rmctl.cli.output.sizes import size_of
 from rmctl.cli.output.terminal import on_terminal, safe_lines, say, warn
 from rmctl.cli.views.wire import Document, spec
 from rmctl.resources.instants import timestamp
-from rmctl.resources.names import ROLES, JobKey, job_key
+from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.exits import signal_name
 
 Write = Callable[[str], None]
@@ -48,7 +48,10 @@ def logs(
     selector: Annotated[
         str | None,
         typer.Option(
-            "-l", "--selector", metavar="SELECTOR", help="all jobs with these labels, each line after its job's name"
+            "-l",
+            "--selector",
+            metavar="SELECTOR",
+            help="the jobs, or bundles, with these labels; lines start with the job",
         ),
     ] = None,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="keep printing new output until Ctrl-C")] = False,
@@ -93,8 +96,7 @@ def _print_selected(
     session: Session, selector: str, role: str | None, query: dict[str, str], tail: int | None, *, follow: bool
 ) -> int:
     """Print the output of each job in turn, or follow all of them concurrently."""
-    found = (job_key(target.name) for target in select_targets(session, JOB, selector))
-    keys = [key for key in found if key is not None and role in (None, key.role)]
+    keys = [key for key in select_jobs(session, selector) if role in (None, key.role)]
     if not follow:
         for key in keys:
             _print_job(session, key, query, tail, _named(key, _write_log), follow=False)

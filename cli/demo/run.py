@@ -90,6 +90,8 @@ def _run_in(folder: Path, address: str, workspace: Workspace, *, once: bool) -> 
         forge = find_spec("gidgethub") is not None
         if forge:
             processes.start_forge()
+        else:
+            say(f"skipping the example {PULL_REQUEST_EXAMPLE.name}, which requires the extra `github`")
         processes.install_kinds(CUSTOM_KIND_EXAMPLE.glob("*.py"))
         processes.start_server()
         failed = _play(session, processes, workspace.subnet, forge=forge)

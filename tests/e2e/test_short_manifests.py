@@ -118,6 +118,14 @@ def test_a_template_wins_over_a_default_even_if_the_entry_has_requirements(rmctl
     assert effective(rmctl, "job/merged/primary/big", *fields) == [*inherited, ["8", "bundle/merged"]]
 
 
+def test_selectors_find_the_logs_of_labelled_bundles_and_say_when_nothing_matches(rmctl: Rmctl) -> None:
+    manifest = short("tagged").replace("name: tagged", "name: tagged, labels: {team: x}")
+    rmctl("apply", "--wait", manifest=manifest.replace('[sleep, "1000"]', '[sh, -c, "echo up; exec sleep 1000"]'))
+    assert until(lambda: rmctl("logs", "-l", "team=x").out) == "[tagged/primary/web] up\n"
+    assert rmctl("logs", "-l", "team=y").err == "no jobs or bundles match team=y in project default\n"
+    assert rmctl("get", "bundles", "-l", "team=y").err == "no bundles match team=y in project default\n"
+
+
 def test_a_node_service_gets_the_same_defaults(rmctl: Rmctl) -> None:
     rmctl("apply", manifest=a_manifest("template", "ship", command=["sleep", "1000"]))
     rmctl("apply", "--wait", manifest=a_manifest("node-service", "ship", job={}))
