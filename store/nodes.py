@@ -16,6 +16,7 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
+from rmctl.resources.records.exits import CAUSES
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, streams
 from rmctl.store.db.transaction import Tx
@@ -26,6 +27,8 @@ KEEP_TAILS = 2
 """Log tails kept for each job: of the current and the previous attempt."""
 KEEP_ENDED = 5
 """Finished instances kept for each job."""
+CAUSE_COLUMN = "not_ready_detail"
+"""An exited instance has no readiness, so this column holds the cause of its exit."""
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """Keys of the promised intervals, which are stored with the inventory in one column."""
@@ -184,6 +187,8 @@ def ended_at_once(tx: Tx, node: str, since: float, within: float) -> tuple[Insta
 def put_instance(tx: Tx, instance: Instance) -> None:
     known = tx.known("instances", instance.uid)
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
+    if (cause := values.pop("cause")) is not None:
+        values[CAUSE_COLUMN] = cause
     tx.defer(_upsert_instance, values, instance.uid)
     if known is not None:
         others = (one for one in known if one.id != instance.id)
@@ -257,4 +262,7 @@ def _read_instances(rows: Iterable[Row[Any]]) -> tuple[Instance, ...]:
 
 def _read_instance(row: Row[Any]) -> Instance:
     ports = () if row.ports == "[]" else tuple(json.loads(row.ports))
-    return Instance(**{**row._mapping, "ports": ports, "ready": bool(row.ready)})
+    values = {**row._mapping, "ports": ports, "ready": bool(row.ready)}
+    if row.state == "exited" and values[CAUSE_COLUMN] in CAUSES:
+        values["cause"] = values.pop(CAUSE_COLUMN)
+    return Instance(**values)

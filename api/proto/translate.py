@@ -9,6 +9,7 @@ from typing import get_args
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.devices import CLASS, CLASSES, ID, IDS, Device
 from rmctl.resources.records.agent_report import Driver, Instance, InstanceState, Inventory, Nic
+from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.images import DIGEST
 
 MOST_DEVICES = 256
@@ -54,6 +55,7 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
     )
     if not facts.alive:
         message.exit.SetInParent()
+        message.exit.cause = facts.cause or ""
         if facts.code is not None:
             message.exit.code = facts.code
         if facts.signal is not None:
@@ -90,6 +92,7 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         job=message.job,
         handover=_handover(message.handover) if message.HasField("handover") else None,
         image_digest=_digest(message.image_digest),
+        cause=CAUSES.get(message.exit.cause),
     )
 
 

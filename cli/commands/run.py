@@ -276,7 +276,7 @@ def _exit_code(job: Document) -> int:
     if last.get("signal"):
         say(f"rmctl: the command was killed by {signal_name(last['signal'])}")
         return 128 + int(last["signal"])
-    if last.get("code") is None:
+    if last.get("code") is None or (last["code"] == 0 and last.get("cause", "exited") != "exited"):
         raise Stalled(ready(job).message)
     return int(last["code"])
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple, cast
 
 from pydantic import Field
 
@@ -12,6 +12,7 @@ from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, Secre
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
+from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.resource import Resource, Spec, Status
 
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
@@ -125,7 +126,28 @@ class LastExit(Frozen):
     attempt: int = 0
     """Its attempt number."""
     reason: str = ""
-    """The cause, if the exit code or signal does not tell it, such as the loss of the node."""
+    """The cause in words, if the exit code or signal does not tell it, such as the loss of the node."""
+    cause: ExitCause = Field(default_factory=lambda given: legacy_cause(given.get("reason", ""), given.get("code")))
+    """Why the instance ended. It decides what follows; the exit code matters only for `exited`. If the server stops
+    the instance, the cause is recorded with that decision, and the exit status is added once the node reports it."""
+
+
+VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec"]
+
+
+class Verdict(NamedTuple):
+    """Why a job is no longer restarted. It is stored as `REASON: MESSAGE`, a format that only this class knows."""
+
+    reason: VerdictReason
+    message: str
+
+    @classmethod
+    def decode(cls, stored: str) -> Verdict:
+        reason, _, message = stored.partition(": ")
+        return cls(cast("VerdictReason", reason), message)
+
+    def encode(self) -> str:
+        return f"{self.reason}: {self.message}"
 
 
 class Restarts(Frozen):
@@ -357,6 +379,8 @@ class JobStatus(Status):
     """The ID of the event that records the latest scheduling decision."""
     consecutive_failures: int = 0
     """The number of failures in a row, which determines the backoff."""
+    consecutive_internal_errors: int = 0
+    """The number of instances in a row that ended with an internal error of rmctl, which determines their backoff."""
     owes_restart: bool = False
     """Whether the next start counts against the restart limit."""
     ever_ran: bool = False
@@ -389,6 +413,10 @@ class JobStatus(Status):
     """The state of the job's schedule. Set only for a cron job in the primary replica."""
     extra: dict[str, Text] = Field(default_factory=dict)
     """Reserved; always empty."""
+
+    @property
+    def verdict(self) -> Verdict | None:
+        return None if self.terminal is None else Verdict.decode(self.terminal)
 
     @property
     def next_attempt(self) -> int:

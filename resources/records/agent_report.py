@@ -10,6 +10,7 @@ from typing import Literal
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
+from rmctl.resources.records.exits import ExitCause
 
 InstanceState = Literal["prepared", "starting", "running", "ready", "stopping", "exited"]
 
@@ -105,6 +106,8 @@ class Instance:
     """Set once it is ready to take over the output of another instance: a text for that one."""
     image_digest: str | None = None
     """The version of its image, such as `sha256:…`, once it is ready, if a registry knows it."""
+    cause: ExitCause | None = None
+    """Why it ended. None while it is alive, and if an old agent or shim reported only `reason`."""
 
     @property
     def alive(self) -> bool:

@@ -84,6 +84,7 @@ class Stage:
     interrupted: frozenset[str] = frozenset()
     urgent: frozenset[str] = frozenset()
     abandoned: frozenset[str] = frozenset()
+    ending: dict[str, float] = field(default_factory=dict)
     scheduling: Scheduling = PLAIN
     sold_out: list[SoldOut] = field(default_factory=list)
     spent: float = 0.0
@@ -156,6 +157,7 @@ class Stage:
             spent=self.spent,
             urgent=self.urgent,
             abandoned=self.abandoned,
+            ending=dict(self.ending),
         )
 
     def migrate(self, name: str = "3f9c1e2a", **spec: Any) -> Stage:

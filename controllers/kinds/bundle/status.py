@@ -11,7 +11,7 @@ from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job import Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 
 STALLED = {"RestartCeiling": "RestartCeiling", "InvalidSpec": "InvalidSpec", "Dropped": "JobDropped"}
@@ -59,8 +59,7 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Broken | Non
     if before is not None and before.job in names:
         ended = [job for job in ended if people(job) == before.job]
     job = ended[0]
-    reason, _, message = (job.status.terminal or "").partition(": ")
-    verdict = f"{reason}: {message}" if message else reason
+    verdict = job.status.terminal or ""
     since = before.since if before is not None and (before.job, before.reason) == (people(job), verdict) else now
     return Broken(since=since, reason=verdict, job=people(job))
 
@@ -89,7 +88,7 @@ def ready_condition(
 ) -> Condition:
     summary = _describe_counts(numbers) + lacking_members(bundle, jobs)
     if broken_by is not None:
-        cause = broken_by.reason.partition(": ")[2]
+        cause = Verdict.decode(broken_by.reason).message
         return condition("Ready", False, "Broken", f"is broken by {broken_by.job}: {cause}")
     if problem:
         reason = "RollingOut" if jobs else "Starting"
@@ -171,15 +170,14 @@ def stalled_condition(
     bundle: Bundle, jobs: Sequence[Job], broken_by: Broken | None, plan: RolloutPlan, problem: str
 ) -> Condition | None:
     if broken_by is not None:
-        reason, _, message = broken_by.reason.partition(": ")
+        reason, message = Verdict.decode(broken_by.reason)
         message = fix_and_restart(f"{broken_by.job}: {message}", str(bundle.ref))
         return condition("Stalled", True, STALLED.get(reason, reason), message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in jobs:
-        if gave_up(bundle, job):
-            message = (job.status.terminal or "").partition(": ")[2]
-            message = fix_and_restart(f"{people(job)}: {message}", str(bundle.ref))
+        if gave_up(bundle, job) and (verdict := job.status.verdict) is not None:
+            message = fix_and_restart(f"{people(job)}: {verdict.message}", str(bundle.ref))
             return condition("Stalled", True, "JobDropped", message)
     for job in _services(jobs):
         stalled = conditions.find(job.status.conditions, "Stalled") if _is_current(bundle, job) else None

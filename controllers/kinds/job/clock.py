@@ -19,7 +19,7 @@ from rmctl.controllers.kinds.job.recovery import restart_limit, updated
 from rmctl.resources import conditions
 from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run
+from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.records.event import Event
 
@@ -82,8 +82,8 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     builder, status = _changed(builder, run=run), builder.status
     if status.phase == "completed":
         return _fresh(_closed(builder, "succeeded", run.detail))
-    if status.terminal is not None and status.terminal.startswith("InvalidSpec"):
-        return _closed(builder, "failed", messages.verdict_message(status.terminal))
+    if (invalid := _invalid_spec(status)) is not None:
+        return _closed(builder, "failed", invalid.message)
     limit = restart_limit(builder.job.spec, builder.view.pool) or 0
     if status.terminal is None and run.failures <= limit and builder.job.spec.active:
         return builder
@@ -200,8 +200,13 @@ def _closed(builder: DecisionBuilder, outcome: Ended, detail: str) -> DecisionBu
         severity: Literal["Normal", "Warning"] = "Normal" if outcome == "succeeded" else "Warning"
         builder = builder.adding(events=(Event(EVENTS[outcome], _cause(builder.status, run), severity),))
     builder = _changed(builder, run=None, runs=(run, *runs)[:KEPT_RUNS])
-    invalid = builder.status.terminal if (builder.status.terminal or "").startswith("InvalidSpec") else None
+    invalid = builder.status.terminal if _invalid_spec(builder.status) else None
     return builder.with_status(phase="pending", terminal=invalid, next_start_at=None, owes_restart=False)
+
+
+def _invalid_spec(status: JobStatus) -> Verdict | None:
+    verdict = status.verdict
+    return verdict if verdict is not None and verdict.reason == "InvalidSpec" else None
 
 
 def _cause(status: JobStatus, run: Run) -> str:
@@ -214,7 +219,7 @@ def _cause(status: JobStatus, run: Run) -> str:
 
 def _with_exit(run: Run, builder: DecisionBuilder) -> Run:
     """The run after the end of an instance."""
-    last, failed = builder.status.last_exit, builder.status.phase == "backoff"
+    last, failed = builder.status.last_exit, builder.status.phase == "backoff" and builder.status.owes_restart
     run = run.model_copy(update={"failures": run.failures + failed})
     if last is None or last == builder.job.status.last_exit:
         return run

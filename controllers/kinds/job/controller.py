@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.job import (
     awaited_devices,
     clock,
     clock_status,
+    ends,
     group,
     instances,
     leaving,
@@ -24,11 +25,8 @@ from rmctl.controllers.kinds.job import (
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
-    Exited,
-    InstanceState,
     NodeLost,
     NotStarted,
-    StartRefused,
     StartSent,
     StartUnknown,
     state_of,
@@ -39,7 +37,6 @@ from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts, Release
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.store.resource_rows import changed
@@ -98,7 +95,7 @@ class JobController:
             if not isinstance(state, ENDED):
                 builder = _without_ended_claims(builder, states, keep)
                 return _requeue_at_end(claim, now, running.reconcile_running(builder, claim, state))
-            after_end = _after_end(builder, claim, state)
+            after_end = clock.after_end(ends.after_end(builder, claim, state))
             if isinstance(state, NodeLost) and placement.may_return(builder, claim):
                 return placement.move_or_wait(builder, _with_ended_claims(after_end, states), claim, facts)
             builder = after_end
@@ -116,8 +113,7 @@ def _leave_ended_reservation(builder: DecisionBuilder, states: States) -> Decisi
         return builder
     taken = builder.status.reservation
     end = "has ended" if taken is None or taken.until == claim.ends_at else "was preempted"
-    event = Event("JobUpdated", f"its reservation {end}; it leaves {claim.node}")
-    return builder.with_status(attempt=builder.status.next_attempt).adding(events=(event,))
+    return ends.end_instance(builder, claim.node, "preempted", f"its reservation {end}; it leaves {claim.node}")
 
 
 def _leave_failed_machine(builder: DecisionBuilder, states: States) -> DecisionBuilder:
@@ -147,25 +143,6 @@ def _requeue_at_end(claim: Allocation, now: float, decision: Decision) -> Decisi
     return replace(
         decision, requeue_after=left if decision.requeue_after is None else min(decision.requeue_after, left)
     )
-
-
-def _after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:
-    """Restart, complete or give up, by how the wanted instance ended."""
-    job, status, pool, now = builder.job, builder.status, builder.view.pool, builder.now
-    interrupted = claim.node in builder.view.interrupted
-    match state:
-        case Exited(row=row) if interrupted and recovery.ended_with_machine(row):
-            result = recovery.after_node_loss(job, status, claim.node, pool, now, reclaimed=True)
-        case Exited(row=row):
-            result = recovery.after_exit(job, status, row, pool, now)
-        case StartRefused(record=record):
-            result = recovery.after_refusal(job, status, record, now)
-        case NodeLost():
-            result = recovery.after_node_loss(job, status, claim.node, pool, now, reclaimed=interrupted)
-        case _:
-            result = recovery.after_missing(job, status, claim.node, pool, now)
-    refusing_node = () if result.refused_by is None else (Ref("node", result.refused_by),)
-    return clock.after_end(changed(builder, status=result.status).adding(events=result.events, wake=refusing_node))
 
 
 def _without_ended_claims(builder: DecisionBuilder, states: States, keep: frozenset[str]) -> DecisionBuilder:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from rmctl.controllers.kinds.job import instances, recovery
+from rmctl.controllers.kinds.job import ends, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import ENDED
 from rmctl.controllers.kinds.job.stopping import States
@@ -24,10 +22,7 @@ def leave_drained_node(builder: DecisionBuilder, states: States) -> DecisionBuil
     if claim is None or claim.service or builder.job.deleting or isinstance(states[wanted], ENDED):
         return builder
     if claim.node in builder.view.ending:
-        result = recovery.after_eviction(
-            builder.job, builder.status, claim.node, reclaimed=claim.node in builder.view.interrupted
-        )
-        return replace(builder, status=result.status).adding(events=result.events)
+        return ends.evict(builder, claim.node)
     if builder.job.spec.active or not is_drained(builder, claim.node):
         return builder
     event = Event("JobUpdated", f"is stopped, and leaves {claim.node}, which is being drained")

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from rmctl.resources.durations import format_duration
-from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal
+from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.names import job_key
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import signal_name
@@ -39,6 +39,8 @@ def waiting_for_start(job: Job, status: JobStatus) -> str:
     state = "keeps crashing" if status.consecutive_failures > 1 else "is restarting"
     if job.spec.node_service:
         return f"{state}: {exit_}, {start}."
+    if status.last_exit is not None and status.last_exit.cause == "internalError":
+        return f"{state}: {exit_}, {start}. This does not count against its restart limit."
     used, allowed = status.restarts.last_hour, status.restarts.ceiling or 0
     budget = f"{used} of {allowed} restarts used"
     if used + 1 >= allowed:
@@ -64,20 +66,11 @@ def cause_of(refusals: Sequence[Refusal]) -> str:
     return "NoImage" if all(refusal.image for refusal in refusals) else "NotShared"
 
 
-def restart_limit_reached(cause: str, allowed: int, restarts: tuple[float, ...]) -> str:
+def restart_limit_reached(cause: str, allowed: int, restarts: tuple[float, ...]) -> Verdict:
     """The terminal verdict on a job; `restarts` are the unix seconds of those in the last hour."""
     times = ", ".join(map(utc_time, restarts))
     used = f"all {allowed} restarts of the last hour are used ({times})" if restarts else "its restart limit is 0"
-    return f"RestartCeiling: {cause}; {used}"
-
-
-def verdict_reason(terminal: str) -> str:
-    """`RestartCeiling` of `RestartCeiling: exit 1; …`."""
-    return terminal.partition(": ")[0]
-
-
-def verdict_message(terminal: str) -> str:
-    return terminal.partition(": ")[2]
+    return Verdict("RestartCeiling", f"{cause}; {used}")
 
 
 def exit_status(code: int | None, signal_number: int | None) -> str:

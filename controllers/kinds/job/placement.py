@@ -17,9 +17,10 @@ from rmctl.controllers.kinds.job import (
     messages,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.ends import with_last_exit
 from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, recent_refusals
 from rmctl.controllers.kinds.job.resting import refused_by_node, rest
-from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop, with_last_exit
+from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.runtime.decision import Decision, Facts, Reserve

@@ -1,18 +1,18 @@
-"""What follows an instance that ended without an order to stop: complete, restart after a delay, or give up."""
+"""What follows the end of a job's instance: the job completes, restarts, or fails for good."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from rmctl.controllers.kinds.job import messages
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import CANCELLED, INVALID_SPEC, LACKING, NO_IMAGE, NOT_SHARED, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import ENGINE_RESTARTED
+from rmctl.resources.records.exits import ExitCause, legacy_cause
 
 SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Between an exit and the next start, by failures in a row; the last one repeats."""
@@ -21,8 +21,47 @@ STEADY_SECONDS = 600.0
 HOUR = 3600.0
 DEFAULT_RESTART_LIMIT = 6
 MOST_REFUSALS = 20
-Loss = Literal["failed", "lost", "reclaimed", "moved"]
-"""The count of `status.restarts` that an end belongs to."""
+Counter = Literal["failed", "lost", "reclaimed", "moved"]
+"""A total in `status.restarts`."""
+
+
+class Rule(NamedTuple):
+    """How the ends with one cause are handled."""
+
+    counter: Counter | None = None
+    limited: bool = False
+    """The restart counts against the restart limit."""
+    backoff: bool = False
+    spares_services: bool = False
+    """A job without a schedule restarts even with `onRuntimeFailure: drop`."""
+    severity: Literal["Normal", "Warning"] = "Normal"
+
+
+FAILURE = Rule("failed", limited=True, backoff=True, severity="Warning")
+LOSS = Rule("lost", limited=True, severity="Warning")
+RULES: dict[ExitCause, Rule] = {
+    "exited": FAILURE,
+    "probeFailed": FAILURE,
+    "outOfMemory": FAILURE,
+    "shimLost": FAILURE,
+    "internalError": Rule(backoff=True, severity="Warning"),
+    "nodeLost": LOSS,
+    "fenced": LOSS,
+    "nodeShutdown": Rule(),
+    "engineRestarted": Rule(spares_services=True),
+    "evicted": Rule("moved"),
+    "preempted": Rule(spares_services=True),
+    "reclaimed": Rule("reclaimed", severity="Warning"),
+    "moveLost": Rule(severity="Warning"),
+    "stopped": Rule(),
+}
+
+
+class End(NamedTuple):
+    """The end of the wanted instance. `summary` describes it in events and verdicts."""
+
+    exit: LastExit
+    summary: str
 
 
 @dataclass(frozen=True)
@@ -35,67 +74,55 @@ class Recovery:
     """The node that refused the start: its own pass counts refusals."""
 
 
-def after_exit(job: Job, status: JobStatus, row: Instance, pool: Pool | None, now: float) -> Recovery:
-    """After the first failure the job avoids the node on which it failed. A restart of its engine is not a failure."""
-    status = updated(without_instance(status), last_exit=last_exit_of(row), ever_ran=True)
-    if row.code == 0 and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
-        completed = updated(status, phase="completed", consecutive_failures=0, next_start_at=None)
-        return Recovery(completed, (Event("JobUpdated", f"completed: {messages.exit_and_cause(row)}"),))
-    if row.reason == ENGINE_RESTARTED:
-        restarted = updated(status, attempt=status.next_attempt, phase="pending", next_start_at=None)
-        return Recovery(restarted, (Event("JobUpdated", ENGINE_RESTARTED, payload={"node": row.node}),))
-    failures = 1 + (0 if row.ran_seconds >= STEADY_SECONDS else status.consecutive_failures)
-    cause = messages.exit_and_cause(row)
-    event = Event("JobUpdated", cause, "Warning", {"node": row.node, "attempt": row.attempt})
-    recovery = _restart_or_give_up(job, updated(status, consecutive_failures=failures), pool, now, cause)
-    avoid = recovery.status.phase == "backoff" and failures == 1
+def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
+    """Complete the job, schedule its next attempt, or mark it as failed. The cause is judged before the exit code."""
+    last, rule = end.exit, RULES[end.exit.cause]
+    if (last.cause, last.code) == ("exited", 0) and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
+        completed = updated(_without_streaks(status), last_exit=last, phase="completed", next_start_at=None)
+        return Recovery(completed, (Event("JobUpdated", f"completed: {end.summary}"),))
     status = updated(
-        recovery.status,
-        excluded_node=row.node if avoid else None,
-        excluded_reason=messages.RECOVERING if avoid else None,
+        _with_streaks(status, last), last_exit=last, attempt=status.next_attempt, phase="pending", next_start_at=None
     )
+    recovery = _restart_or_give_up(job, status, end, pool, now)
+    status = recovery.status
+    if rule is FAILURE:  # the first restart avoids the node on which the job failed
+        avoid = status.phase == "backoff" and status.consecutive_failures == 1
+        status = updated(
+            status, excluded_node=last.node if avoid else None, excluded_reason=messages.RECOVERING if avoid else None
+        )
+    event = Event("JobUpdated", end.summary, rule.severity, {"node": last.node, "attempt": last.attempt})
     return Recovery(status, (event, *recovery.events))
 
 
-def after_missing(job: Job, status: JobStatus, node: str, pool: Pool | None, now: float) -> Recovery:
-    """The agent does not know an instance that it started: a failure without an exit status."""
-    cause = f"{node} does not know the instance that it started"
-    status = updated(without_instance(status), consecutive_failures=status.consecutive_failures + 1)
-    recovery = _restart_or_give_up(job, status, pool, now, cause)
-    return Recovery(recovery.status, (Event("JobUpdated", cause, "Warning", {"node": node}), *recovery.events))
+def reported_end(row: Instance) -> End:
+    return End(last_exit_of(row), messages.exit_and_cause(row))
 
 
-def ended_with_machine(row: Instance) -> bool:
-    """Whether nobody saw how the instance ended: its machine was restarted, or its agent has lost its folder."""
-    return row.code is None and row.signal is None
-
-
-def after_node_loss(
-    job: Job, status: JobStatus, node: str, pool: Pool | None, now: float, *, reclaimed: bool = False
-) -> Recovery:
-    """Counts as a restart, and waits only if the job failed or lost its node shortly before.
-
-    With `reclaimed`, the provider took the machine away: the loss neither counts nor waits.
-    """
-    cause = f"lost with {node}, whose machine was taken away" if reclaimed else f"lost with {node}"
-    ran = 0.0 if status.started_at is None else max(now - status.started_at, 0.0)
+def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, reason: str, now: float) -> End:
+    """An end that the server has decided on or concluded. It has no exit status."""
     last = LastExit(
-        at=now, ran_seconds=ran, node=node, instance_key=job.spec.role, attempt=status.attempt, reason=cause
+        at=now,
+        ran_seconds=0.0 if status.started_at is None else max(now - status.started_at, 0.0),
+        node=node,
+        instance_key=status.instance_key or job.spec.role,
+        attempt=status.attempt,
+        reason=reason,
+        cause=cause,
     )
-    status = updated(without_instance(status), last_exit=last)
-    recovery = _restart_or_give_up(job, status, pool, now, cause, loss="reclaimed" if reclaimed else "lost")
-    return Recovery(recovery.status, (Event("JobUpdated", cause, "Warning", {"node": node}), *recovery.events))
+    return End(last, reason)
 
 
-def after_eviction(job: Job, status: JobStatus, node: str, *, reclaimed: bool) -> Recovery:
-    """A forced drain ends the instance: that counts nowhere, and the next one starts at once."""
-    cause = f"ended with the drain of {node}"
-    status = updated(status, attempt=status.next_attempt, phase="pending", next_start_at=None)
-    event = Event("JobUpdated", cause, payload={"node": node})
-    if job.spec.requirements.on_runtime_failure == "drop" and job.spec.active:
-        recovery = _give_up(job, status, f"Dropped: {cause}; onRuntimeFailure is drop")
-        return Recovery(recovery.status, (event, *recovery.events))
-    return Recovery(_counted(status, "reclaimed" if reclaimed else "moved"), (event,))
+def _with_streaks(status: JobStatus, last: LastExit) -> JobStatus:
+    """Count the failures, or the internal errors, in a row."""
+    before = _without_streaks(status) if last.ran_seconds >= STEADY_SECONDS else status
+    if last.cause == "internalError":
+        return updated(status, consecutive_internal_errors=before.consecutive_internal_errors + 1)
+    failures = before.consecutive_failures + 1 if RULES[last.cause] is FAILURE else status.consecutive_failures
+    return updated(status, consecutive_failures=failures, consecutive_internal_errors=0)
+
+
+def _without_streaks(status: JobStatus) -> JobStatus:
+    return updated(status, consecutive_failures=0, consecutive_internal_errors=0)
 
 
 def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float) -> Recovery:
@@ -111,7 +138,7 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float) 
         {"node": start.target, "code": start.code or ""},
     )
     if start.code == INVALID_SPEC:
-        recovery = _give_up(job, status, f"InvalidSpec: {reason}")
+        recovery = _give_up(job, status, Verdict("InvalidSpec", reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
     status = updated(
         status,
@@ -137,39 +164,46 @@ def _with_refusal(status: JobStatus, latest: Refusal) -> JobStatus:
     return updated(status, refusals=(*others, latest)[-MOST_REFUSALS:])
 
 
-def _restart_or_give_up(
-    job: Job, status: JobStatus, pool: Pool | None, now: float, cause: str, *, loss: Loss = "failed"
-) -> Recovery:
-    """End this attempt, and schedule the next one unless the restarts of the last hour are used up."""
-    status = updated(status, attempt=status.next_attempt, phase="pending")
-    if job.spec.requirements.on_runtime_failure == "drop" and job.spec.active:
-        return _give_up(job, status, f"Dropped: {cause}; onRuntimeFailure is drop")
-    status = _counted(status, loss)
-    if not job.spec.active or job.spec.placing_stopped or loss == "reclaimed":
-        return Recovery(updated(status, next_start_at=None))
-    allowed = restart_limit(job.spec, pool) or 0
+def _restart_or_give_up(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
+    """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
+    spec, rule = job.spec, RULES[end.exit.cause]
+    spared = rule.spares_services and spec.schedule is None
+    if spec.requirements.on_runtime_failure == "drop" and spec.active and not spared:
+        return _give_up(job, status, Verdict("Dropped", f"{end.summary}; onRuntimeFailure is drop"))
+    if rule.counter is not None:
+        status = _counted(status, rule.counter)
+    if not spec.active or spec.placing_stopped or not (rule.limited or rule.backoff):
+        return Recovery(status)
+    if not rule.limited:
+        due = now + _spacing(status.consecutive_internal_errors)
+        return Recovery(updated(status, phase="backoff", next_start_at=due))
+    allowed = restart_limit(spec, pool) or 0
     restarts = recent_restarts(status, now)
-    if len(restarts) >= allowed and not job.spec.node_service:
-        return _give_up(job, status, messages.restart_limit_reached(cause, allowed, restarts))
-    spacing = SPACING_SECONDS[min(max(status.consecutive_failures, 1), len(SPACING_SECONDS)) - 1]
+    if len(restarts) >= allowed and not spec.node_service:
+        return _give_up(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
+    spacing = _spacing(status.consecutive_failures)
     due = now + spacing
-    if loss == "lost" and not status.consecutive_failures:
+    if not rule.backoff and not status.consecutive_failures:  # wait only if it was restarted shortly before
         due = max([now, *(at + spacing for at in restarts)])
     return Recovery(updated(status, phase="backoff", owes_restart=True, next_start_at=due))
 
 
-def _counted(status: JobStatus, loss: Loss) -> JobStatus:
+def _spacing(in_a_row: int) -> float:
+    return SPACING_SECONDS[min(max(in_a_row, 1), len(SPACING_SECONDS)) - 1]
+
+
+def _counted(status: JobStatus, counter: Counter) -> JobStatus:
     counts = status.restarts
-    return updated(status, restarts=counts.model_copy(update={loss: getattr(counts, loss) + 1}))
+    return updated(status, restarts=counts.model_copy(update={counter: getattr(counts, counter) + 1}))
 
 
-def _give_up(job: Job, status: JobStatus, terminal: str) -> Recovery:
+def _give_up(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
     """An essential job past its restart limit breaks its bundle, which reports that; otherwise the job is dropped."""
     dropped = updated(
-        status, phase="dropped", terminal=terminal, next_start_at=None, owes_restart=False, excluded_node=None
+        status, phase="dropped", terminal=verdict.encode(), next_start_at=None, owes_restart=False, excluded_node=None
     )
-    breaks_bundle = terminal.startswith("RestartCeiling") and job.spec.requirements.essential
-    events = () if breaks_bundle else (Event("JobDropped", messages.verdict_message(terminal), "Warning"),)
+    breaks_bundle = verdict.reason == "RestartCeiling" and job.spec.requirements.essential
+    events = () if breaks_bundle else (Event("JobDropped", verdict.message, "Warning"),)
     return Recovery(dropped, events)
 
 
@@ -222,6 +256,7 @@ def last_exit_of(row: Instance) -> LastExit:
         instance_key=row.key,
         attempt=row.attempt,
         reason=row.reason,
+        cause=row.cause or legacy_cause(row.reason, row.code),
     )
 
 

@@ -8,14 +8,15 @@ from rmctl.controllers.messages import dormant, fix_and_restart
 from rmctl.controllers.runtime.decision import Decision, Release
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job import Verdict
 
 
 def rest(builder: DecisionBuilder) -> Decision | None:
     """The decision for a job that is not to be placed now; None if it needs a node."""
     resting = builder.releasing_claims().without_instance().with_status(waiting_since=None)
     spec, status = builder.job.spec, builder.status
-    if status.terminal is not None:
-        return _dropped(resting, status.terminal)
+    if (verdict := status.verdict) is not None:
+        return _dropped(resting, verdict)
     if status.phase == "completed":
         return _completed(resting)
     if not spec.active:
@@ -35,8 +36,8 @@ def rest(builder: DecisionBuilder) -> Decision | None:
     return None
 
 
-def _dropped(builder: DecisionBuilder, terminal: str) -> Decision:
-    reason, message = messages.verdict_reason(terminal), messages.verdict_message(terminal)
+def _dropped(builder: DecisionBuilder, verdict: Verdict) -> Decision:
+    reason, message = verdict
     ready = condition("Ready", False, "Dropped", f"is given up: {message}")
     stalled = (reason, fix_and_restart(message, builder.job.belongs_to))
     return builder.with_status(phase="dropped").build(ready, stalled=stalled)

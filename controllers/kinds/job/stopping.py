@@ -22,7 +22,7 @@ from rmctl.controllers.kinds.job.instances import (
     unconfirmed_starts,
 )
 from rmctl.controllers.kinds.job.messages import utc_time
-from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, last_exit_of
+from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
@@ -162,16 +162,6 @@ def _deleted(builder: DecisionBuilder) -> Decision:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
     remaining = tuple(name for name in finalizers if name != INSTANCE_FINALIZER)
     return builder.build(condition("Ready", False, "Deleting", "is being deleted"), finalizers=remaining)
-
-
-def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
-    """Record how an instance ended that was ordered to stop."""
-    rows = [builder.view.instance(claim.instance) for claim in builder.ended_claims]
-    newest = max((row for row in rows if row is not None and not row.alive), key=lambda row: row.at, default=None)
-    known = builder.status.last_exit
-    if newest is None or (known is not None and known.at >= newest.at):
-        return builder
-    return builder.with_status(last_exit=last_exit_of(newest))
 
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:

@@ -45,6 +45,7 @@ OTHERS: dict[str, Any] = {
     "plans": 7,
     "decision": "7",
     "consecutive_failures": 7,
+    "consecutive_internal_errors": 7,
     "owes_restart": True,
     "ever_ran": True,
     "excluded_node": "n",
