@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.kinds.job import ends
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.recovery import updated
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
@@ -70,14 +71,13 @@ def enter(builder: DecisionBuilder, phase: MovePhase) -> DecisionBuilder:
 
 
 def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuilder:
-    """End the move. After a lost one the job is started anew, which does not count as a restart."""
-    event = Event("JobUpdated", _outcome(builder, phase, reason), "Normal" if phase == "done" else "Warning")
-    builder = with_fields(enter(builder, phase), reason=reason).with_status(migration=None).adding(events=(event,))
+    """End the move. A lost one also ends the wanted instance, which does not count against the restart limit."""
+    outcome = _outcome(builder, phase, reason)
+    builder = with_fields(enter(builder, phase), reason=reason).with_status(migration=None)
     if phase != "lost":
-        return builder
-    return builder.with_status(
-        attempt=builder.status.next_attempt, phase="pending", instance_id=None, instance_key=None, next_start_at=None
-    )
+        return builder.adding(events=(Event("JobUpdated", outcome, "Normal" if phase == "done" else "Warning"),))
+    node = builder.status.node or current_move(builder).source_node
+    return ends.end_instance(builder, node, "moveLost", outcome).with_status(instance_id=None, instance_key=None)
 
 
 def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
