@@ -26,6 +26,7 @@ from rmctl.agent.hardware.gpus import Gpus
 from rmctl.agent.hardware.inventory import DEVICE_LIMITS
 from rmctl.agent.jobs import log_space
 from rmctl.agent.jobs.admission import NodeResources
+from rmctl.agent.jobs.cleanup import shut_down
 from rmctl.agent.jobs.supervisor import Supervisor
 from rmctl.agent.notices import MetadataService, NoticeWatch, parse_address
 from rmctl.agent.server import identity
@@ -66,6 +67,31 @@ def main(settings: AgentSettings) -> int:
     """Run until SIGTERM or SIGINT and return the exit code. An error is printed as one line on stderr."""
     signals.reset_inherited()
     return run_below_init(lambda: _main(settings))
+
+
+def stop_jobs(data: Path) -> int:
+    """Stop the jobs of an agent that is not running, as at a shutdown, and return the exit code."""
+    try:
+        if not data.is_dir():
+            return 0
+        _become_owner(data)
+        _lock_folder(data)
+        left = shut_down(data)
+    except (AgentError, OSError) as error:
+        print(f"rmctl: error: {error}", file=sys.stderr)
+        return EXIT_ENVIRONMENT
+    if left:
+        print(f"rmctl: error: instances still running after their grace period: {', '.join(left)}", file=sys.stderr)
+    return EXIT_ENVIRONMENT if left else 0
+
+
+def _become_owner(data: Path) -> None:
+    """Jobs can write to the data directory, so root must not follow its links or signal the pids in it."""
+    owner = data.stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        os.setgroups([])
+        os.setgid(owner.st_gid)
+        os.setuid(owner.st_uid)
 
 
 def _main(settings: AgentSettings) -> int:

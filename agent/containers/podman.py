@@ -12,6 +12,7 @@ NAMES = {
     "Labels": "labels",
     "Entrypoint": "entrypoint",
     "Cmd": "command",
+    "StopTimeout": "stop_timeout",
     "User": "user",
     "WorkingDir": "work_dir",
 }

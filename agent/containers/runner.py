@@ -27,7 +27,7 @@ from rmctl.agent.containers.output import Relay
 from rmctl.agent.containers.volumes import hand_over_volumes
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boottime, marker, members
-from rmctl.resources.records.exits import ENGINE_RESTARTED
+from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
 
 AWAY_SECONDS = 60.0
 LOG_BYTES = 10 * 1024 * 1024
@@ -53,7 +53,7 @@ def main(words: list[str]) -> int:
     try:
         return runner.run()
     except EngineError as error:
-        runner.explain(str(error))
+        runner.explain("exited", str(error))
         print(f"rmctl: {error}", file=sys.stderr, flush=True)
         return FAILED
 
@@ -96,7 +96,7 @@ class Runner:
                         time.sleep(PAUSE_SECONDS)
                         state = self._state(engine)
                     if not _runs(state):
-                        self.explain(self._cause(engine, state))
+                        self.explain(*self._cause(engine, state))
                         with suppress(TimedOut):  # `clear` finishes the removal; a retry could lose the exit code
                             engine.remove_container(self._name)
                         return int(state.get("ExitCode", FAILED))
@@ -107,7 +107,7 @@ class Runner:
                 if time.monotonic() > give_up_at:
                     if not self._started.exists():
                         raise
-                    self.explain(ENGINE_RESTARTED)
+                    self.explain("engineRestarted", ENGINE_RESTARTED)
                     return FAILED
             time.sleep(PAUSE_SECONDS)
 
@@ -123,10 +123,10 @@ class Runner:
             except EngineError:
                 return None  # it has ended, or does not exist yet
 
-    def explain(self, cause: str) -> None:
-        if cause:
-            with suppress(OSError):  # the reason is for people
-                replace_json(self._reason, {"reason": cause})
+    def explain(self, cause: ExitCause, reason: str) -> None:
+        if reason:
+            with suppress(OSError):  # a full disk must not keep the container from being removed
+                replace_json(self._reason, {"cause": cause, "reason": reason})
 
     def _start(self, engine: Engine, attached: Engine) -> Iterator[bytes] | None:
         """Start the container, and return its output. None if an earlier try has started it: it must not run twice."""
@@ -178,14 +178,16 @@ class Runner:
             raise EngineError(f"container {self._name} was removed")
         return state
 
-    def _cause(self, engine: Engine, state: Mapping[str, Any]) -> str:
-        """Why the container has ended, if it did not end by itself."""
+    def _cause(self, engine: Engine, state: Mapping[str, Any]) -> tuple[ExitCause, str]:
+        """Why the container has ended, and the reason in words if it did not end by itself."""
         limit = self._settings["HostConfig"]["Memory"] // MIB
-        if state.get("OOMKilled"):
-            return f"out of memory ({limit} MiB)" if limit else "out of memory"
+        if state.get("OOMKilled") and state.get("ExitCode") != 0:  # also set if the main process has survived
+            return "outOfMemory", f"out of memory ({limit} MiB)" if limit else "out of memory"
         if limit and state.get("ExitCode") == KILLED and engine.is_podman():  # it does not always notice the cause
-            return f"killed, probably out of memory ({limit} MiB)"
-        return ENGINE_RESTARTED if self._was_away and not engine.keeps_containers() else ""
+            return "outOfMemory", f"killed, probably out of memory ({limit} MiB)"
+        if self._was_away and not engine.keeps_containers():
+            return "engineRestarted", ENGINE_RESTARTED
+        return "exited", ""
 
 
 def _runs(state: Mapping[str, Any]) -> bool:

@@ -124,6 +124,7 @@ def determine_exit(folder: Folder) -> ExitFile:
         _kill_remaining(folder.path.name, job)
         ran = 0.0 if job is None else max(0.0, boottime() - job.started)
         end = _exit_with_shim(folder, ran)
+    end = replace(end, cause=folder.recorded_cause() or end.cause)
     try:
         folder.set_exit(end)
     except OSError as error:
@@ -135,15 +136,15 @@ def _exit_with_shim(folder: Folder, ran_seconds: float) -> ExitFile:
     """The shim left no exit record. If it crashed, the job's own exit status is unknown."""
     error = last_shim_error(folder)
     if not error:
-        return ExitFile(None, int(signal.SIGKILL), time.time(), ran_seconds, SHIM_LOST)
+        return ExitFile(None, int(signal.SIGKILL), time.time(), ran_seconds, SHIM_LOST, "shimLost")
     log.error("a shim crashed; see shim.err in the instance's directory", path=str(folder.path), error=error)
-    return ExitFile(None, None, time.time(), ran_seconds, shim_failed(error))
+    return ExitFile(None, None, time.time(), ran_seconds, shim_failed(error), "internalError")
 
 
 def _exit_by_reboot(job: JobFile | None) -> ExitFile:
     """The job ended with the machine. Its end is taken to be the time of this boot."""
     at = time.time() - boottime()
-    return ExitFile(None, None, at, 0.0 if job is None else max(0.0, at - job.at), RESTARTED)
+    return ExitFile(None, None, at, 0.0 if job is None else max(0.0, at - job.at), RESTARTED, "nodeLost")
 
 
 def _kill_remaining(instance: str, job: JobFile | None) -> None:

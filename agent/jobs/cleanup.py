@@ -1,31 +1,62 @@
-"""Stops all jobs of an agent that has ended: for demos, tests and decommissioned nodes."""
+"""Stops all jobs of an agent that has ended: at shutdown, and for demos and tests."""
 
 from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.secret_memory import SecretMemory
-from rmctl.agent.shim.processes import STOPPED, signal_each, start_time
+from rmctl.agent.order import from_document
+from rmctl.agent.shim.processes import STOPPED, boottime, signal_each, start_time
+from rmctl.resources.records.exits import NODE_SHUTDOWN
 
 POLL_SECONDS = 0.02
+SHUTDOWN_MARGIN_SECONDS = 15.0
+"""After the longest grace period, a shutdown waits this long for shims whose container engine is not responding."""
 
 
 def stop_all(data: Path, *, grace: float = 5.0) -> int:
     """Stop all jobs of a data folder, within about `grace` seconds, and return their number."""
-    root = data / "instances"
-    running = [
-        folder for path in (root.iterdir() if root.is_dir() else ()) if (folder := Folder(path)).has_living_shim()
-    ]
+    running = _running(data)
     for folder in running:
-        folder.ask_to_stop(STOPPED, grace)
-    for folder in running:
-        while folder.has_living_shim():
-            shim = folder.shim()
-            if shim is not None and start_time(shim.pid) == shim.start_time:
-                signal_each([shim.pid], signal.SIGTERM)
-            time.sleep(POLL_SECONDS)
+        folder.ask_to_stop("stopped", STOPPED, grace)
+    _terminate(running, timeout=float("inf"))
     SecretMemory(data).sweep(())
     return len(running)
+
+
+def shut_down(data: Path) -> list[str]:
+    """Stop all jobs concurrently, each with its own grace period. Returns the instances that did not end in time."""
+    running, longest = _running(data), 0.0
+    for folder in running:
+        order = folder.order()
+        grace = 0.0 if order is None else from_document(order).stop_grace_seconds
+        longest = max(longest, grace)
+        if not folder.stop_asked:
+            with suppress(OSError):  # without a request, the shim takes SIGTERM for a shutdown too
+                folder.ask_to_stop("nodeShutdown", NODE_SHUTDOWN, grace)
+    left = [folder.path.name for folder in _terminate(running, timeout=longest + SHUTDOWN_MARGIN_SECONDS)]
+    SecretMemory(data).sweep(left)
+    return left
+
+
+def _running(data: Path) -> list[Folder]:
+    root = data / "instances"
+    return [folder for path in (root.iterdir() if root.is_dir() else ()) if (folder := Folder(path)).has_living_shim()]
+
+
+def _terminate(folders: Sequence[Folder], *, timeout: float) -> Sequence[Folder]:
+    """Send each shim SIGTERM once it has recorded its pid, and wait. Returns those that outlast the timeout."""
+    deadline, signalled = boottime() + timeout, set()
+    while (folders := [folder for folder in folders if folder.has_living_shim()]) and boottime() < deadline:
+        for folder in folders:
+            shim = None if folder in signalled else folder.shim()
+            if shim is not None and start_time(shim.pid) == shim.start_time:
+                signal_each([shim.pid], signal.SIGTERM)
+                signalled.add(folder)
+        time.sleep(POLL_SECONDS)
+    return folders

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -80,6 +81,7 @@ def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], addr
     memory_bytes = order.memory_mib * 1024 * 1024
     settings: Document = {
         "Env": [f"{name}={text}" for name, text in env.items()],
+        "StopTimeout": math.ceil(order.stop_grace_seconds),  # for when the engine itself stops the container
         "ExposedPorts": {port: {} for port in bindings},
         "HostConfig": {
             "Binds": all_binds,

@@ -17,6 +17,7 @@ import structlog
 from rmctl.agent.errors import NO_PROGRAM, InvalidSpec, Refusal
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.exits import CAUSES, ExitCause
 
 OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 MOUNT_ESCAPE = re.compile(rb"\\([0-7]{3})")
@@ -48,6 +49,8 @@ class ExitFile:
     at: float
     ran_seconds: float
     reason: str
+    cause: ExitCause | None = None
+    """None if an older shim or agent has recorded only a reason."""
 
 
 class Folder:
@@ -83,13 +86,25 @@ class Folder:
 
     def exit(self) -> ExitFile | None:
         found = read_json(self.path / "exit.json")
-        return None if found is None else ExitFile(**found)
+        if found is None:
+            return None
+        return ExitFile(**found, cause=self._cause_in("cause.json") if found["reason"] else "exited")
 
     def set_exit(self, end: ExitFile) -> None:
-        replace_json(self.path / "exit.json", asdict(end))
+        record = asdict(end)
+        replace_json(self.path / "cause.json", {"cause": record.pop("cause"), "reason": end.reason})
+        replace_json(self.path / "exit.json", record)
 
-    def ask_to_stop(self, reason: str, grace: float) -> None:
-        replace_json(self.path / "stop.json", {"reason": reason, "grace": grace})
+    def ask_to_stop(self, cause: ExitCause, reason: str, grace: float) -> None:
+        replace_json(self.path / "stop.json", {"cause": cause, "reason": reason, "grace": grace})
+
+    def recorded_cause(self) -> ExitCause | None:
+        """Why the instance was ending, for when its shim did not live to record the exit."""
+        cause = self._cause_in("cause.json") or self._cause_in("stop.json")
+        return None if cause == "exited" else cause
+
+    def _cause_in(self, name: str) -> ExitCause | None:
+        return CAUSES.get((read_json(self.path / name) or {}).get("cause", ""))
 
     @property
     def stop_asked(self) -> bool:

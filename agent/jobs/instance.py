@@ -36,6 +36,7 @@ from rmctl.agent.order import Order, Probe
 from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boot_id, boottime, lives, marker, members, signal_each, start_time
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.exits import ExitCause
 
 INSIST_SECONDS = 15.0
 """If a job still runs so long after its grace period, the agent kills it and its shim."""
@@ -183,11 +184,11 @@ class JobInstance:
                 return
             await anyio.sleep(STORE_SECONDS)
 
-    async def stop(self, reason: str, grace: float) -> None:
+    async def stop(self, cause: ExitCause, reason: str, grace: float) -> None:
         """Request a stop, which is on disk when this returns. Repeating it can only shorten the grace period."""
         if self.ended.is_set():
             return
-        await to_thread.run_sync(self.folder.ask_to_stop, reason, grace)
+        await to_thread.run_sync(self.folder.ask_to_stop, cause, reason, grace)
         self._signal_shim()
         if self.facts.state not in ("stopping", "exited"):
             await self.change(state="stopping")
@@ -303,7 +304,7 @@ class JobInstance:
             return
         if health.failed:
             log.info("stopping an instance", instance=self.facts.id, reason=health.failed)
-            await self.stop(health.failed, self.order.stop_grace_seconds)
+            await self.stop("probeFailed", health.failed, self.order.stop_grace_seconds)
         elif health.ready and self.facts.state == "running":
             now = time.time()
             await to_thread.run_sync(self.folder.set_ready, now)

@@ -37,6 +37,7 @@ from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER
 
 RETRY_SECONDS = 5.0
@@ -236,17 +237,17 @@ class Supervisor:
                 self._watch(instance)
                 await self._forget_older(order)
             else:
-                await self._discard(instance, outcome.detail)
+                await self._discard(instance, "exited", outcome.detail)
         return outcome
 
-    async def _discard(self, instance: JobInstance, reason: str) -> None:
+    async def _discard(self, instance: JobInstance, cause: ExitCause, reason: str) -> None:
         """Drop an instance whose job never ran."""
         instance.handover.close()
         instance.ended.set()
         await self._remove(instance)
         await self._files.remove_secrets(instance.order.instance)
         if instance.listed or instance.facts.state == "prepared":
-            await instance.change(state="exited", reason=reason)
+            await instance.change(state="exited", cause=cause, reason=reason)
 
     async def _remove(self, instance: JobInstance) -> None:
         self._table.remove(instance)
@@ -259,7 +260,7 @@ class Supervisor:
             return
         found = await to_thread.run_sync(read_instance, instance.folder, self._node)
         if found is None:
-            await self._discard(instance, problem)
+            await self._discard(instance, "internalError", problem)
             return
         instance.attach(found.facts.pid or 0, None)
         await instance.change(state="running")
@@ -269,10 +270,10 @@ class Supervisor:
         """Request a stop. Applied means that it is on disk; the exit is reported later."""
         instance = self._table.find(instance_id)
         if instance is not None and self._prepared.pop(instance_id, None) is not None:
-            await self._discard(instance, reason)
+            await self._discard(instance, "stopped", reason)
         elif instance is not None and instance.facts.alive:
             try:
-                await instance.stop(reason, instance.order.stop_grace_seconds if grace is None else grace)
+                await instance.stop("stopped", reason, instance.order.stop_grace_seconds if grace is None else grace)
             except OSError as error:
                 if self._instances.is_dir():
                     return Deferred(f"{error.strerror or error}", RETRY_SECONDS)

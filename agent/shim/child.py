@@ -37,6 +37,7 @@ class Child:
         self.started = 0.0
         self.status: int | None = None
         self.ended = (0.0, 0.0)
+        self.cause: str | None = None
         self.reason = ""
         self.kill_at: float | None = None
         self.output, self._output_end = os.pipe2(os.O_CLOEXEC)
@@ -102,7 +103,13 @@ class Child:
         except ValueError as error:
             return f"{errno.EINVAL} {error}"
 
-    def stop(self, reason: str, grace: float) -> None:
+    def record_cause(self, cause: str, reason: str) -> None:
+        """`cause` is empty if an older agent has given only a reason."""
+        self.cause, self.reason = cause, reason
+        with suppress(OSError):  # the job must stop regardless, and exit.json repeats the reason
+            replace_json(os.path.join(self._folder, "cause.json"), {"cause": cause, "reason": reason})
+
+    def stop(self, grace: float) -> None:
         """Send SIGTERM now, and SIGKILL after `grace` seconds, which another call can shorten."""
         kill_at = boottime() + max(0.0, grace)
         if self.kill_at is not None:
@@ -110,7 +117,6 @@ class Child:
             return
         self.kill_at = kill_at
         if self.status is None:
-            self.reason = reason
             signal_group(self.pid, signal.SIGTERM)
 
     def kill(self) -> None:

@@ -6,10 +6,14 @@ descriptor `order["lock"]` is an flock that it holds while it runs, `order["cwd"
 
     shim.json   this process: pid, start time, boot id           before the job is forked
     job.json    the job: pid, start time, when it was started    before the job runs its first instruction
-    stop.json   read after SIGTERM: a request to stop the job, with its grace period and reason
-    reason.json the cause, if a container has ended for one that its exit code does not tell
+    stop.json   read after SIGTERM: a request to stop the job, with its grace period, cause and reason
+    reason.json cause and reason, if a container has ended for one that its exit code does not tell
+    cause.json  why the job ends, unless it simply exits   before the job is signalled, and before exit.json
     exit.json   how the job ended, once no process of it is left
     log, log.1  links to the two newest files of its output: see output.py
+
+The agent writes stop.json before it sends SIGTERM, so a SIGTERM without one means that the machine is shutting down.
+The cause is not part of exit.json, since older agents reject unknown fields there.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ from rmctl.agent.shim.child import Child, input_of
 from rmctl.agent.shim.files import read_fence, read_json, replace_json, reserve
 from rmctl.agent.shim.output import Writer
 from rmctl.agent.shim.processes import FENCED, boot_id, boottime, signal_each, start_time, stopped_in_background
+from rmctl.resources.records.exits import NODE_SHUTDOWN
 
 STRAY_GRACE_SECONDS = 2.0
 FENCE_GRACE_SECONDS = 10.0
@@ -49,7 +54,7 @@ def main(folder: str) -> int:
     wake = _signals()
     me = os.getpid()
     replace_json(os.path.join(folder, "shim.json"), {"pid": me, "start_time": start_time(me), "boot_id": boot_id()})
-    for name in ("exit.json", "stop.json"):
+    for name in ("exit.json", "stop.json", "cause.json"):
         reserve(os.path.join(folder, name))
     if order["fence"] is not None and boottime() >= read_fence(order["fence"]):
         _answer({"errno": errno.EHOSTUNREACH, "error": "cut off from the server"})
@@ -63,9 +68,10 @@ def main(folder: str) -> int:
         return 1
     _answer({"pid": child.pid})
     Watch(folder, order, child, wake).run()
+    _explain_exit(child, order["group"], folder)
     if order["clear"]:
         _clear(order)
-    replace_json(os.path.join(folder, "exit.json"), _exit_record(child, order["group"], folder))
+    replace_json(os.path.join(folder, "exit.json"), _exit_record(child))
     cgroups.remove(order["group"])
     return 0
 
@@ -95,16 +101,25 @@ def _clear(order: dict[str, Any]) -> None:
     os.waitpid(pid, 0)
 
 
-def _exit_record(child: Child, group: str, folder: str) -> dict[str, Any]:
+def _explain_exit(child: Child, group: str, folder: str) -> None:
+    """Record the cause of an exit that no stop has brought about, if the kernel or the container engine knows one."""
+    if child.cause is not None:
+        return
+    killed = os.waitstatus_to_exitcode(child.status or 0) == -signal.SIGKILL
+    if group and killed and (reason := cgroups.exceeded(group)):
+        child.record_cause("outOfMemory", reason)
+    elif (found := read_json(os.path.join(folder, "reason.json"))) is not None:
+        child.record_cause(found.get("cause", ""), found["reason"])
+
+
+def _exit_record(child: Child) -> dict[str, Any]:
     code = os.waitstatus_to_exitcode(child.status or 0)
-    reason = child.reason or (cgroups.exceeded(group) if group and code == -signal.SIGKILL else "")
-    reason = reason or (read_json(os.path.join(folder, "reason.json")) or {}).get("reason", "")
     return {
         "code": code if code >= 0 else None,
         "signal": -code if code < 0 else None,
         "at": child.ended[0],
         "ran_seconds": child.ended[1] - child.started,
-        "reason": reason,
+        "reason": child.reason,
     }
 
 
@@ -126,15 +141,13 @@ class Watch:
 
     def run(self) -> None:
         """Run until no process of the job is left."""
-        self._read_stop_request()
+        self._read_stop_request(running=True, terminated=False)
         while not self._has_ended():
             for key, _ in self._selector.select(self._next_timeout()):
                 if key.fd == self._wake:
-                    os.read(self._wake, 4096)
-                    self._read_stop_request()
+                    self._handle_signals()
                 else:
                     self._drain(16)
-            self._child.reap()
             self._apply_deadlines()
         self._drain(4096)
         self._log.finish()
@@ -167,15 +180,32 @@ class Watch:
             self._fence_at = read_fence(self._fence)
             if now >= self._fence_at:
                 self._fence_at = None
-                self._child.stop(FENCED, min(FENCE_GRACE_SECONDS, self._grace))
+                grace = min(FENCE_GRACE_SECONDS, self._grace)
+                self._stop("fenced", FENCED, grace, running=self._child.status is None)
         if self._child.status is None and self._child.kill_at is not None and now >= self._child.kill_at:
             self._child.kill()
             self._child.kill_at = now + SCAN_SECONDS
 
-    def _read_stop_request(self) -> None:
+    def _handle_signals(self) -> None:
+        """At shutdown the job gets its own SIGTERM, and may exit before the shim has read the one that it got."""
+        running = self._child.status is None
+        with suppress(BlockingIOError):
+            while received := os.read(self._wake, 4096):
+                self._read_stop_request(running=running, terminated=signal.SIGTERM in received)
+                self._child.reap()
+
+    def _read_stop_request(self, *, running: bool, terminated: bool) -> None:
         request = read_json(self._stop_file)
         if request is not None:
-            self._child.stop(request["reason"], request["grace"])
+            self._stop(request.get("cause", ""), request["reason"], request["grace"], running=running)
+        elif terminated:
+            self._stop("nodeShutdown", NODE_SHUTDOWN, self._grace, running=running)
+
+    def _stop(self, cause: str, reason: str, grace: float, *, running: bool) -> None:
+        """The first cause stands. A job that was no longer `running` has ended for its own."""
+        if running and self._child.cause is None:
+            self._child.record_cause(cause, reason)
+        self._child.stop(grace)
 
     def _drain(self, chunks: int) -> None:
         for _ in range(chunks):

@@ -65,6 +65,9 @@ def agent(
         list[str] | None, typer.Option(metavar="DIR", help="folder of this machine that containers may use; repeatable")
     ] = None,
     log_space: Annotated[int, typer.Option(min=1, metavar="MIB", help="disk space for the output of all jobs")] = 2048,
+    stop_jobs: Annotated[
+        bool, typer.Option("--stop-jobs", help="stop the jobs of a stopped agent for a shutdown, then exit")
+    ] = False,
 ) -> int:
     """Run the agent of a node, which starts and supervises its jobs.
 
@@ -77,8 +80,12 @@ def agent(
         check_address(address)
     labels = dict(map(parse_label, label or ()))
     capabilities = tuple(map(check_capability, capability or ()))
-    secret = _join_token(token, token_file)
     folder = data or data_folder() / "agents" / name
+    if stop_jobs:
+        from rmctl.agent import main as agent_main
+
+        return agent_main.stop_jobs(folder.absolute())
+    secret = _join_token(token, token_file)
     where = server or os.environ.get("RM_AGENTS") or f"unix:{(data_folder() / 'agents.sock').absolute()}"
     from rmctl.agent.main import main
     from rmctl.agent.settings import AgentSettings

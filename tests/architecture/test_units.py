@@ -42,6 +42,27 @@ def test_the_end_of_an_agent_is_not_the_end_of_its_jobs() -> None:
     assert (unit["Restart"], unit["TasksMax"]) == ("always", "infinity")
 
 
+def test_jobs_are_stopped_only_at_shutdown_after_the_agent_and_before_the_engine() -> None:
+    jobs, agent_unit = dependencies("jobs"), dependencies("agent")
+    assert (jobs.keys(), jobs["Before"]) == (
+        {"Description", "Before", "After", "RefuseManualStop"},
+        {"rmctl-agent.service"},
+    )
+    assert {"docker.service", "local-fs.target", "remote-fs.target", "network-online.target"} <= jobs["After"]
+    assert [key for key, units in agent_unit.items() if "rmctl-jobs.service" in units] == ["Wants"]
+    assert service("jobs")["ExecStop"].replace(" --stop-jobs", "") == service("agent")["ExecStart"]
+    assert service("jobs")["EnvironmentFile"] == service("agent")["EnvironmentFile"]
+
+
+def dependencies(name: str) -> dict[str, set[str]]:
+    """The words of each setting in the Unit section."""
+    section = (UNITS / f"rmctl-{name}.service").read_text(encoding="utf-8").partition("[Service]")[0]
+    found: dict[str, set[str]] = {}
+    for key, value in re.findall(r"^(\w+)=(.*)$", section, re.MULTILINE):
+        found.setdefault(key, set()).update(value.split())
+    return found
+
+
 def test_the_server_writes_to_its_own_folder_alone() -> None:
     unit = service("server")
     assert (unit["StateDirectory"], unit["StateDirectoryMode"], unit["ProtectSystem"]) == ("rmctl", "0700", "strict")
@@ -89,7 +110,9 @@ def test_the_wheel_puts_them_where_the_page_says() -> None:
 
 
 @pytest.mark.needs("systemd-analyze")
-@pytest.mark.parametrize(("name", "with_drop_in"), [("server", False), ("agent", False), ("agent", True)])
+@pytest.mark.parametrize(
+    ("name", "with_drop_in"), [("server", False), ("agent", False), ("agent", True), ("jobs", False)]
+)
 def test_systemd_accepts_the_unit(tmp_path: Path, name: str, *, with_drop_in: bool) -> None:
     assert verify(install(tmp_path, name, with_drop_in=with_drop_in)) == (0, [])
 

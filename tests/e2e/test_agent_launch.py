@@ -48,7 +48,7 @@ def test_an_instance_that_is_held_is_not_started_again(tmp_path: Path):
     try:
         assert start(tmp_path, "touch", "again")[1] == NotLaunched("this instance is being started")
     finally:
-        folder.ask_to_stop("stopped as asked", 0)
+        folder.ask_to_stop("stopped", "stopped as asked", 0)
         first.shim.terminate()
         first.shim.wait()
     end = folder.exit()

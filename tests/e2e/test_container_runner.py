@@ -53,6 +53,11 @@ def test_a_container_that_docker_took_with_it_has_not_failed(tmp_path: Path) -> 
     assert (outlived(tmp_path, FakeDocker(), KILLED), reason(tmp_path)) == (137, ENGINE_RESTARTED)
 
 
+def test_a_container_that_exits_cleanly_when_docker_stops_has_not_completed(tmp_path: Path) -> None:
+    assert outlived(tmp_path, FakeDocker(), {"Running": False, "ExitCode": 0}) == 0
+    assert json.loads((tmp_path / "reason.json").read_text())["cause"] == "engineRestarted"
+
+
 def test_with_live_restore_the_exit_of_a_container_is_its_own(tmp_path: Path) -> None:
     assert (outlived(tmp_path, FakeDocker(live_restore=True), KILLED), reason(tmp_path)) == (137, "")
 

@@ -34,7 +34,7 @@ async def test_a_second_stop_during_the_burial_is_no_fault(tmp_path: Path) -> No
         tasks.start_soon(life.run)
         while folder.exit() is None:
             await anyio.lowlevel.checkpoint()
-        await life.stop("again", 0.0)
+        await life.stop("stopped", "again", 0.0)
         life._reporting.release()
         await life.ended.wait()
         await life._reporting.acquire()

@@ -1,0 +1,79 @@
+"""A node shuts down under real jobs: they get their grace period, come back, and have not failed."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from rmctl.agent.jobs.folders import Folder
+from tests.support.fleet import Fleet, a_fleet
+
+pytestmark = pytest.mark.slow
+
+SERVICE = "trap 'echo term >> log; exit 0' TERM; echo up >> log; sleep 1000 & wait"
+STUBBORN = "trap '' TERM; echo up >> log; sleep 1000"
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[Fleet]:
+    with a_fleet() as made:
+        made.server()
+        made.agent("a", "--capacity", "8")
+        yield made
+
+
+def start(fleet: Fleet, name: str, script: str, **fields: Any) -> None:
+    requirements = {"requiredCapacity": 1, "onRuntimeFailure": "avoidSpare", "maxRestartsPerHour": 0}
+    job = {"jobName": "j", "command": ["sh", "-c", script], "requirements": requirements, **fields}
+    spec = {"pool": "default", "jobs": [job]}
+    bundle = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": spec}
+    ran = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(bundle))
+    assert ran.code == 0, ran.err
+
+
+def log(fleet: Fleet, name: str) -> list[str]:
+    (directory,) = (fleet.folder / "agents" / "a" / "jobs").glob(f"*{name}.primary.j")
+    return (directory / "log").read_text().split()
+
+
+def after_restart(fleet: Fleet, name: str) -> tuple[object, ...]:
+    """Cause, exit code and signal of the last exit, and the counted restarts, once the job is running again."""
+    job = f"job/{name}/primary/j"
+    for condition in ("{.status.attempt}=2", "{.status.phase}=running"):
+        ran = fleet.rmctl("wait", job, f"--for=jsonpath={condition}")
+        assert ran.code == 0, ran.err
+    status = json.loads(fleet.rmctl("get", job, "-o", "json").out)["status"]
+    last, restarts = status["lastExit"], status["restarts"]
+    return last["cause"], last.get("code"), last.get("signal"), restarts["failed"] + restarts["lastHour"]
+
+
+def test_stop_jobs_gives_each_job_its_own_grace_period(fleet: Fleet) -> None:
+    start(fleet, "clean", SERVICE.replace("echo term", "sleep 1.5; echo term"), stopGraceSeconds=300)
+    start(fleet, "stubborn", STUBBORN, stopGraceSeconds=1)
+    refused = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
+    assert (refused.code, "another agent" in refused.err, log(fleet, "clean")) == (5, True, ["up"])
+    fleet.agents["a"].popen.terminate()
+    fleet.agents["a"].popen.wait()
+    ran = fleet.rmctl("agent", "--node", "a", "--stop-jobs")
+    logged = log(fleet, "clean")
+    fleet.agents["a"] = fleet.again("a", "--capacity", "8")
+    assert (ran.code, logged) == (0, ["up", "term"]), ran.err
+    assert after_restart(fleet, "clean") == ("nodeShutdown", 0, None, 0)
+    assert after_restart(fleet, "stubborn") == ("nodeShutdown", None, signal.SIGKILL, 0)
+
+
+def test_a_service_survives_the_final_sigterm_of_a_shutdown_without_the_unit(fleet: Fleet) -> None:
+    """As systemd does it: all processes are frozen, signalled, and continued."""
+    start(fleet, "swept", SERVICE)
+    status = json.loads(fleet.rmctl("get", "job/swept/primary/j", "-o", "json").out)["status"]
+    shim = Folder(fleet.folder / "agents" / "a" / "instances" / status["instanceId"]).shim()
+    assert shim is not None
+    for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT):
+        for pid in (status["pid"], shim.pid):
+            os.kill(pid, number)
+    assert after_restart(fleet, "swept") == ("nodeShutdown", 0, None, 0)
