@@ -113,10 +113,10 @@ class SimAgent:
             self.session.leave_up()
         self._disconnect()
 
-    def reboot(self, *, wiped: bool) -> None:
+    def reboot(self, *, wiped: bool, clean: bool = False) -> None:
         """Reboot the machine, which ends every instance. With `wiped` the agent's folder is lost too."""
         self.kill()
-        self.machine.reboot()
+        self.machine.reboot(clean=clean and not wiped)
         if wiped:
             self._journal.clear()
             self._stopped.clear()
@@ -369,7 +369,7 @@ class SimAgent:
     def _stop(self, instance: str, seconds: float) -> None:
         process = self.machine.processes.get(instance)
         if process is not None:
-            self.machine.wind_down(process, seconds, reason="stopped")
+            self.machine.wind_down(process, seconds, "stopped")
 
     def _start(self, command: StartJob, *, slow: bool) -> Answer:
         known = self.machine.processes.get(command.instance)
@@ -410,7 +410,7 @@ class SimAgent:
             self._delay()
         if self._is_cut_off(process):
             process.asked = True
-            self.machine.end(process, reason="cut off from the server")
+            self.machine.end(process, "fenced")
             return Deferred("cut off from the server", RETRY_SECONDS)
         return self._fork(process)
 

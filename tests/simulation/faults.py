@@ -111,7 +111,8 @@ class Faults:
     def _reboot(self) -> None:
         node = self._random.choice(self._world.nodes)
         self._world.counts["reboots"] += 1
-        node.reboot(wiped=self._random.random() < 0.3)
+        draw = self._random.random()
+        node.reboot(wiped=draw < 0.3, clean=draw > 0.65)
         self._rest([0.0, 20.0, 90.0])
         if not node.up:
             node.start()
@@ -120,7 +121,7 @@ class Faults:
         alive = [(node, process) for node in self._world.nodes for process in node.machine.alive()]
         if alive:
             node, process = self._random.choice(alive)
-            node.machine.end(process, signal=9, reason="killed")
+            node.machine.end(process, "exited", signal=9)
             self._world.counts["crashes"] += 1
 
     def _jump(self) -> None:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from rmctl.agent.shim.processes import FENCED, RESTARTED
+from rmctl.agent.shim.processes import FENCED, RESTARTED, STOPPED
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.exits import NODE_SHUTDOWN, ExitCause
 from tests.simulation.output import Output
 
 if TYPE_CHECKING:
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 
 READY_SECONDS = 1.0
 FENCE_GRACE_SECONDS = 9.0
+REASONS = {"stopped": STOPPED, "fenced": FENCED, "nodeLost": RESTARTED, "nodeShutdown": NODE_SHUTDOWN}
 
 
 @dataclass
@@ -91,41 +93,53 @@ class Machine:
         script = command.spec.parameters
         if "exits" in script:
             code = int(script.get("code", 1))
-            self._clock.later(float(script["exits"]), lambda: self.end(process, code=code))
+            self._clock.later(float(script["exits"]), lambda: self.end(process, "exited", code=code))
         if process.fenced:
             self._watch_fence(process)
         self._changed(process)
         process.output.begin()
         if process.doomed is not None:
-            self.wind_down(process, process.doomed, reason="stopped")
+            self.wind_down(process, process.doomed, "stopped")
 
-    def wind_down(self, process: Process, seconds: float, *, signal: int = 15, reason: str = "") -> None:
+    def wind_down(self, process: Process, seconds: float, cause: ExitCause) -> None:
         """Ask the process to stop; it exits after `seconds`."""
         if not process.alive:
             return
         process.asked = True
         if process.facts.state == "prepared":
-            self.end(process, reason=reason)
+            self.end(process, cause)
             return
         if not process.running:
             process.doomed = seconds
             return
         if process.facts.state != "stopping":
             self.become(process, state="stopping")
-        self._clock.later(seconds, lambda: self.end(process, signal=signal, reason=reason))
+        self._clock.later(seconds, lambda: self._terminate(process, cause))
 
-    def end(self, process: Process, *, code: int | None = None, signal: int | None = None, reason: str = "") -> None:
+    def _terminate(self, process: Process, cause: ExitCause) -> None:
+        """Every other attempt handles SIGTERM, and exits with 0."""
+        if process.facts.attempt % 2:
+            self.end(process, cause, code=0)
+        else:
+            self.end(process, cause, signal=15)
+
+    def end(self, process: Process, cause: ExitCause, *, code: int | None = None, signal: int | None = None) -> None:
         if process.alive:
             ran = self._clock.monotonic - process.began
             self.world.watcher.moves.ended.add(process.facts.id)
-            self.become(process, state="exited", code=code, signal=signal, reason=reason, ran_seconds=ran)
+            status = {"code": code, "signal": signal, "cause": cause, "reason": REASONS.get(cause, "")}
+            self.become(process, state="exited", ran_seconds=ran, **status)
             self.world.ended(process)
 
-    def reboot(self) -> None:
-        """End every process without an exit status."""
+    def reboot(self, *, clean: bool = False) -> None:
+        """End every process: without an exit status after a reset, or with SIGTERM in a `clean` shutdown."""
         self.boot += 1
         for process in list(self.alive()):
-            self.end(process, reason=RESTARTED)
+            if clean:
+                process.asked = True
+                self._terminate(process, "nodeShutdown")
+            else:
+                self.end(process, "nodeLost")
 
     def become(self, process: Process, **changes: Any) -> None:
         process.facts = replace(process.facts, at=self.now(), **changes)
@@ -144,5 +158,5 @@ class Machine:
             self._clock.later(left, lambda: self._watch_fence(process))
             return
         self.world.counts["fenced"] += 1
-        self.wind_down(process, self.world.random.uniform(0, FENCE_GRACE_SECONDS), reason=FENCED)
+        self.wind_down(process, self.world.random.uniform(0, FENCE_GRACE_SECONDS), "fenced")
         process.asked = False

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from rmctl.resources import conditions
+from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
@@ -140,3 +141,30 @@ def test_a_drain_that_left_its_job_behind_keeps_no_empty_machine(
         until(world, IDLE + 20, lambda: not cloud.standing)
 
     world.play(story)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_the_job_of_an_evicted_machine_restarts_within_seconds_and_uncounted(seed: int) -> None:
+    """The seeds vary whether the job's reconcile and its stop come before or after the termination."""
+    tier = {**TIER, "maxNodes": 2, "idleSeconds": 600}
+    odds = lambda _random: Odds(call_seconds=0.01, least_boot_seconds=1)
+    world = World(seed, Profile("evict", nodes=0, pool={"tiers": [tier]}, cloud=odds, limits=((15, 60),), drift=0.0))
+    filler = Ref("bundle", "filler", "default")
+    jobs = [a_job_entry("j", requirements={"requiredCapacity": 3, "maxRestartsPerHour": 0})]
+
+    def status() -> JobStatus:
+        return next(job.status for job in world.watcher.jobs.values() if job.spec.bundle == BUNDLE.name)
+
+    def story() -> None:
+        for bundle in (BUNDLE, filler):
+            write(world, partial(put, bundle, {"pool": "local", "jobs": jobs}))
+        until(world, 60, lambda: running(world) == 2)
+        write(world, partial(delete, filler))
+        until(world, 30, lambda: len(world.watcher.jobs) == 1 and status().phase == "running")
+        node = status().node or ""
+        write(world, lambda tx: drains.request(tx, node, {"timeoutMs": 0, "force": True, "reason": "test"}))
+        until(world, 5, lambda: status().node != node and status().phase == "running")
+
+    world.play(story)
+    last, restarts = status().last_exit, status().restarts
+    assert (last and last.cause, restarts.last_hour, restarts.moved) == ("evicted", 0, 1)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.kinds.job.instances import wanted
 from rmctl.controllers.node_loss import is_reclaimed
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
@@ -54,6 +55,7 @@ class Watcher:
         self.allocations: dict[str, Allocation] = {}
         self.causes: Counter[str] = Counter()
         """By job uid: how often an instance exited by itself or lost its node."""
+        self._exits: dict[str, tuple[str | None, int | None]] = {}
         self._observed: dict[str, int] = {}
         self._phases: dict[str, str] = {}
         self._turned_at: dict[str, float] = {}
@@ -126,6 +128,7 @@ class Watcher:
                 self.peers.written(before, resource)
                 self.moves.written(resource)
                 self._check_observed_spec(resource)
+                self._check_completion(before, resource)
                 made = resource.status.restarts
                 if made.failed + made.lost > self.causes[resource.uid]:
                     text = f"{made.failed} failures and {made.lost} losses, had {self.causes[resource.uid]}"
@@ -144,6 +147,16 @@ class Watcher:
                 self._phases[resource.name] = phase
             case _:
                 pass
+
+    def _check_completion(self, before: Job | None, job: Job) -> None:
+        """`completed` implies `exited` with code 0, both in the status and on the machine."""
+        if job.status.phase != "completed" or (before is not None and before.status.phase == "completed"):
+            return
+        last = job.status.last_exit
+        reported = None if last is None else (last.cause, last.code)
+        real = self._exits.get(wanted(job.uid, job.status))
+        if not reported == real == ("exited", 0):
+            self._world.fail(f"{job.ref} is completed, but reports the exit {reported} and had {real}")
 
     def _check_observed_spec(self, job: Job) -> None:
         """A status that names the present generation must be about its spec, unless the pass failed."""
@@ -242,6 +255,7 @@ class Watcher:
             self._world.fail(f"no node was disconnected: {where}")
 
     def ended(self, process: Process) -> None:
+        self._exits[process.facts.id] = (process.facts.cause, process.facts.code)
         if not process.asked:
             self.causes[process.facts.uid] += 1
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import recovery
+from rmctl.controllers.kinds.job import instances, recovery
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import Exited, InstanceState, NodeLost, StartRefused
+from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
 from rmctl.controllers.kinds.job.recovery import End, Recovery
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.exits import ExitCause
@@ -34,6 +35,29 @@ def end_instance(builder: DecisionBuilder, node: str, cause: ExitCause, reason: 
 
 def evict(builder: DecisionBuilder, node: str) -> DecisionBuilder:
     return _recovered(builder, _eviction(builder, node))
+
+
+def find_breaking_job(builder: DecisionBuilder) -> Job | None:
+    """An essential sibling that has failed for good, or will in its next reconcile. A cron job runs regardless.
+
+    The bundle sets `placingStopped` only after that, and the order of the reconciles must not matter.
+    """
+    if builder.job.spec.schedule is not None:
+        return None
+    neighbours = (DecisionBuilder(job, view, builder.now, job.status) for job, view in builder.view.neighbours)
+    return builder.view.failed_essential or next((one.job for one in neighbours if _is_about_to_fail(one)), None)
+
+
+def _is_about_to_fail(builder: DecisionBuilder) -> bool:
+    job, view = builder.job, builder.view
+    wanted = instances.wanted(job.uid, job.status)
+    claim = next((claim for claim in view.allocations if claim.instance == wanted), None)
+    if claim is None or job.spec.schedule is not None or job.status.migration is not None:
+        return False
+    state = instances.state_of(claim, job.spec, view, builder.now)
+    if isinstance(state, ENDED):
+        return after_end(builder, claim, state).status.terminal is not None
+    return claim.node in view.ending and evict(builder, claim.node).status.terminal is not None
 
 
 def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:

@@ -128,7 +128,13 @@ def start_of(view: JobView, instance: str) -> EffectRecord | None:
 
 
 def is_given_up(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
-    """Whether an instance on this node counts as ended because the node is lost."""
+    """Whether an instance on this node counts as ended because the node is lost.
+
+    With `replace` there is no need to wait for that once a machine that is being terminated has disconnected.
+    """
+    gone = node.terminating_since is not None and not node.connected
+    if gone and spec.on_disconnect == "replace" and not spec.node_service:
+        return True
     return node.lost and (node.given_up or gives_up_lost_instance(spec.on_disconnect, start))
 
 

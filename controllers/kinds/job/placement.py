@@ -17,7 +17,8 @@ from rmctl.controllers.kinds.job import (
     messages,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.ends import with_last_exit
+from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
+from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, recent_refusals
 from rmctl.controllers.kinds.job.resting import refused_by_node, rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
@@ -42,7 +43,7 @@ from rmctl.placement.result import NO_CAPACITY
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.devices import Booking
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import JobStatus, TakenFrom
+from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -51,6 +52,7 @@ from rmctl.resources.records.machine import are_planned
 
 AGENTS_SECONDS = 1.0
 """How often a job checks for agents after a start of the server."""
+BROKEN_CHECK_SECONDS = 1.0
 RETRY_SECONDS = 30.0
 """A job without a place is planned again this often even if nothing wakes it."""
 LONG_LINE = 1000
@@ -69,6 +71,9 @@ def reconcile_unplaced(builder: DecisionBuilder, facts: Facts) -> Decision:
     resting = rest(builder)
     if resting is not None:
         return resting
+    breaking = find_breaking_job(builder)
+    if breaking is not None:
+        return _wait_for_bundle(builder, breaking)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
@@ -89,9 +94,11 @@ def reconcile_unplaced(builder: DecisionBuilder, facts: Facts) -> Decision:
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
     """Whether the instance on a lost node may still run and be of use.
 
-    Not under `onDisconnect: stop`, which has ended it by then, and not on a node that a person gave up.
+    Not under `onDisconnect: stop`, which has ended it by then, and not on a node that a person gave up or whose
+    machine is being terminated.
     """
-    return builder.job.spec.on_disconnect == "replace" and not builder.view.node(claim.node).given_up
+    node = builder.view.node(claim.node)
+    return builder.job.spec.on_disconnect == "replace" and not node.given_up and node.terminating_since is None
 
 
 def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation, facts: Facts) -> Decision:
@@ -115,6 +122,13 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
     )
     events = tuple(event for event in decision.events if newly_pending or event.type == "PlacementFailed")
     return replace(decision, status=waiting.status, claims=builder.claims, events=events)
+
+
+def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> Decision:
+    """Lasts until the bundle sets `placingStopped`, or the essential job recovers after all."""
+    message = f"is not placed: the failure of {display_name(breaking)} breaks {builder.job.belongs_to}"
+    ready = condition("Ready", False, "Broken", message)
+    return _pending(builder).build(ready, next_pass=builder.now + BROKEN_CHECK_SECONDS)
 
 
 def _wait_for_pool(builder: DecisionBuilder) -> Decision:

@@ -37,6 +37,8 @@ States = Mapping[str, InstanceState]
 """The state of each claimed instance, by its id."""
 DISCONNECTED_CHECK_SECONDS = 30.0
 """How often a job checks an instance without a claim on a disconnected node: changes of that node do not wake it."""
+EVICTION_CHECK_SECONDS = 1.0
+"""How often an evicted job checks whether its node has disconnected, or its time to stop is up."""
 UNFENCED = "it was started before onDisconnect became stop, so its node does not stop it"
 
 
@@ -208,6 +210,8 @@ def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance], states: 
         state = states.get(instance)
         if instance not in claimed and not view.node(node).connected:
             due.append(builder.now + DISCONNECTED_CHECK_SECONDS)
+        if node in view.ending:
+            due.append(builder.now + EVICTION_CHECK_SECONDS)
         if isinstance(state, StartSent):
             due.append(next_start_check(state.record, builder.now))
         stop_key = instances.read(instance).stop_key

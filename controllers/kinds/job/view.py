@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.job import messages
-from rmctl.controllers.kinds.job.recovery import recent_refusals
+from rmctl.controllers.kinds.job.recovery import last_exit_of, recent_refusals
 from rmctl.controllers.move_rules import COMING, is_down
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
@@ -58,6 +58,8 @@ class NodeState:
     """What the node waits for while its machine is being started."""
     failed_machine: str = ""
     """Why its machine will not come, or not in time."""
+    terminating_since: float | None = None
+    """When the termination of its machine was requested."""
 
 
 @dataclass(frozen=True)
@@ -115,9 +117,15 @@ class JobView:
     abandoned: frozenset[str] = frozenset()
     """Its migrations whose drains are over: those that have not begun are not wanted any more."""
     ending: Mapping[str, float] = field(default_factory=dict)
-    """Its nodes whose forced drain is over, and when it was, in unix seconds: the jobs that are left there end."""
+    """Its nodes whose forced drain has timed out or whose machine is being terminated, and since when, in unix
+    seconds. The jobs that are left there are evicted."""
     waiting_jobs: int = 0
     """How many jobs wait for a place in its pool."""
+    failed_essential: Job | None = None
+    """An essential job of its bundle that has failed for good. The bundle may not have seen that yet."""
+    neighbours: Sequence[tuple[Job, JobView]] = ()
+    """Essential jobs of its bundle on the node where its instance has ended, each with its instances and nodes.
+    They may have ended too, and not have been reconciled yet."""
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
@@ -133,6 +141,36 @@ class JobView:
 
 
 def observe(job: Job, reader: Reader) -> JobView:
+    own = _observe_instances(job, reader)
+    unheard, all_unheard = reader.unheard_nodes(job.spec.pool)
+    siblings = () if job.spec.node_service else _siblings(job, reader)
+    essentials = [other for other in siblings if other.spec.requirements.essential and not other.deleting]
+    vacated = _vacated_nodes(job, own)
+    migrations = _migrations(job, reader)
+    moves = bool(migrations) or job.status.move is not None
+    return replace(
+        own,
+        siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
+        sold_out=reader.sold_out(job.spec.pool) if reader.scheduling().clouds else (),
+        spent=reader.spent(job.spec.pool) if reader.scheduling().clouds else 0.0,
+        migrations=migrations,
+        slots=reader.move_slots(job) if moves else (),
+        abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
+        waiting_jobs=reader.waiting_jobs(job.spec.pool),
+        scheduling=reader.scheduling(),
+        unheard=frozenset() if all_unheard else unheard,
+        agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
+        failed_essential=next((other for other in essentials if other.status.terminal and _is_current(other)), None),
+        neighbours=tuple(
+            (other, _observe_instances(other, reader))
+            for other in essentials
+            if other.status.node in vacated and _is_current(other)
+        ),
+    )
+
+
+def _observe_instances(job: Job, reader: Reader) -> JobView:
+    """The part of the view that tells whether and why the job's instances have ended."""
     allocations = tuple(reader.allocations(uid=job.uid))
     instances = tuple(reader.instances(uid=job.uid))
     effects = {record.key: record for record in reader.effects(job.uid)}
@@ -142,43 +180,43 @@ def observe(job: Job, reader: Reader) -> JobView:
     if job.status.data_node is not None:
         names.add(job.status.data_node)
     pool = reader.find(Ref("pool", job.spec.pool))
-    unheard, all_unheard = reader.unheard_nodes(job.spec.pool)
-    siblings = () if job.spec.node_service else _jobs_of_bundle(job, reader)
-    migrations = _migrations(job, reader)
-    moves = bool(migrations) or job.status.move is not None
+    nodes = {name: state for name in sorted(names) if (state := _find_node(name, reader)) is not None}
     draining = [name for name in names if _is_draining(name, reader)]
     interruptions = _interruptions(draining, reader)
+    terminating = {name: node.terminating_since for name, node in nodes.items() if node.terminating_since is not None}
     return JobView(
         pool=pool if isinstance(pool, Pool) else None,
         allocations=allocations,
         instances=instances,
         effects=effects,
-        nodes={name: state for name in sorted(names) if (state := _find_node(name, reader)) is not None},
-        siblings=tuple(
-            _sibling(other, reader.now, moves=moves and _is_to_move(other, reader))
-            for other in siblings
-            if isinstance(other, Job) and other.uid != job.uid
-        ),
-        sold_out=reader.sold_out(job.spec.pool) if reader.scheduling().clouds else (),
-        spent=reader.spent(job.spec.pool) if reader.scheduling().clouds else 0.0,
-        migrations=migrations,
-        slots=reader.move_slots(job) if moves else (),
+        nodes=nodes,
         interrupted=frozenset(interruptions),
         urgent=frozenset(name for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"),
-        abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
-        ending=_ending_nodes(draining, reader),
-        waiting_jobs=reader.waiting_jobs(job.spec.pool),
+        ending=terminating | _ending_nodes(draining, reader),
         fleet=reader.fleet(),
-        scheduling=reader.scheduling(),
-        unheard=frozenset() if all_unheard else unheard,
-        agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
     )
 
 
-def _jobs_of_bundle(job: Job, reader: Reader) -> Sequence[object]:
+def _siblings(job: Job, reader: Reader) -> list[Job]:
     if job.owner is None:
-        return reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
-    return reader.owned(job.owner, "job")
+        found = reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
+    else:
+        found = reader.owned(job.owner, "job")
+    return [other for other in found if isinstance(other, Job) and other.uid != job.uid]
+
+
+def _is_current(job: Job) -> bool:
+    """Whether the job has seen the last change or restart of its bundle, which clears its failures."""
+    return job.status.history_generation >= job.spec.history_generation
+
+
+def _vacated_nodes(job: Job, view: JobView) -> set[str]:
+    """The nodes that the job may have lost, or had to leave. An exit of its own says nothing about its node."""
+    nodes = {name for name, node in view.nodes.items() if node.lost} | view.ending.keys()
+    if any(row.alive and row.node not in nodes for row in view.instances):
+        return set()
+    exits = [*map(last_exit_of, view.instances), job.status.last_exit]
+    return nodes | {last.node for last in exits if last is not None and last.cause != "exited"}
 
 
 def _migrations(job: Job, reader: Reader) -> tuple[Migration, ...]:
@@ -248,6 +286,7 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
         heard_at=0.0 if facts is None else facts.last_heartbeat,
         machine=_machine(node) if facts is None else "",
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
+        terminating_since=None if status.terminate is None else status.terminate.issued_at,
     )
 
 
