@@ -249,3 +249,17 @@ def test_a_corrected_pool_orders_again_at_once(cloud):
     assert site.world.standing == []
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
     until(lambda: site.world.standing)
+
+
+def test_the_jobs_of_an_evicted_machine_are_stopped_and_restart_uncounted(cloud):
+    fleet, site = cloud
+    strict = FLEET.replace("avoidSpare", "avoidSpare, maxRestartsPerHour: 0").replace("Seconds: 2", "Seconds: 600")
+    assert fleet.rmctl("apply", "-f", "-", stdin=strict).code == 0
+    first = boot(fleet, until(lambda: launches(site))[0])
+    assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
+    assert fleet.rmctl("evict", first, "--reason", "test", "--yes").code == 0
+    second = boot(fleet, until(lambda: launches(site)[1:])[0])
+    assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
+    statuses = [job["status"] for job in get(fleet, "jobs")["items"]]
+    seen = [(one["node"], one["lastExit"]["cause"], one["restarts"]["lastHour"]) for one in statuses]
+    assert seen == [(second, "evicted", 0)] * 2

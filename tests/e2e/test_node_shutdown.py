@@ -77,3 +77,9 @@ def test_a_service_survives_the_final_sigterm_of_a_shutdown_without_the_unit(fle
         for pid in (status["pid"], shim.pid):
             os.kill(pid, number)
     assert after_restart(fleet, "swept") == ("nodeShutdown", 0, None, 0)
+
+
+def test_a_command_that_exits_with_0_at_a_shutdown_has_not_succeeded(fleet: Fleet) -> None:
+    """The command's parent is its shim."""
+    ran = fleet.rmctl("run", "--", "sh", "-c", "trap 'exit 0' TERM; echo begun; kill $PPID; sleep 1000 & wait")
+    assert (ran.code, ran.out, "node shut down" in ran.err) == (8, "begun\n", True), ran.err

@@ -212,7 +212,7 @@ class NodeController:
             life.phase != node.status.phase
             or life.given_up != node.status.given_up
             or status.machine != node.status.machine
-            or terminate != node.status.terminate
+            or (bool(claims) and terminate != node.status.terminate)
         )
         gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
         ended = gone and (terminate is not None or life.phase == "terminated")

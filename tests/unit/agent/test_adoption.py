@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.agent.jobs.adoption import read_instance
 from rmctl.agent.jobs.folders import Folder
-from rmctl.agent.shim.files import replace_json
+from rmctl.agent.shim.files import read_json, replace_json
 from rmctl.agent.shim.processes import boot_id, start_time
 from rmctl.resources.records.agent_report import Instance
 from tests.unit.agent.orders import an_order
@@ -99,3 +99,26 @@ def test_a_shim_that_crashed_is_not_reported_as_a_killed_job(tmp_path: Path):
     facts = seen(folder)
     assert facts is not None
     assert (facts.code, facts.signal, facts.reason) == (None, None, "internal error in rmctl's shim: KeyError: 'x'")
+    assert facts.cause == "internalError"
+
+
+@pytest.mark.parametrize(
+    ("boot", "files", "cause"),
+    [
+        ("another", {}, "nodeLost"),
+        ("another", {"cause": {"cause": "nodeShutdown", "reason": ""}}, "nodeShutdown"),
+        ("another", {"stop": {"cause": "nodeShutdown", "reason": "", "grace": 1}}, "nodeShutdown"),
+        (boot_id(), {}, "shimLost"),
+        (boot_id(), {"stop": {"cause": "probeFailed", "reason": "", "grace": 1}}, "probeFailed"),
+    ],
+)
+def test_a_cause_recorded_before_the_signal_outlives_the_shim(tmp_path: Path, boot: str, files: Any, cause: str):
+    folder = a_folder(tmp_path, shim=SHIM | {"boot_id": boot}, job=JOB, **files)
+    assert [getattr(seen(folder), "cause", None) for _ in range(2)] == [cause, cause]
+    assert (read_json(folder.path / "exit.json") or {}).keys() == EXIT.keys(), "an older agent rejects other fields"
+
+
+def test_the_reason_of_an_older_shim_is_left_to_the_server(tmp_path: Path):
+    facts = seen(a_folder(tmp_path, shim=SHIM, job=JOB, exit=EXIT | {"reason": "cut off from the server"}))
+    assert facts is not None
+    assert (facts.cause, facts.reason) == (None, "cut off from the server")

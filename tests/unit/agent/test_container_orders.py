@@ -62,3 +62,8 @@ def test_only_the_agents_own_paths_are_relabelled_for_selinux_in_podmans_api():
         "/sockets/x": ["rbind", "ro", "z"],
         "/var/log": ["rbind", "ro"],
     }
+
+
+def test_the_engine_knows_the_grace_period_of_a_container():
+    settings = settings_of(an_order(image="nginx", stop_grace_seconds=119.5, devices=(GPU,)), {}, [], "localhost")
+    assert (settings["StopTimeout"], translate_settings("i1", settings)["stop_timeout"]) == (120, 120)

@@ -306,7 +306,7 @@ def test_an_instance_that_is_missing_from_a_hello_has_exited(
     facts.report("node-a", 1, an_instance(uid))
     wakes.since()
     facts.hello(a_hello(boot_id=boot, report_seq=1))
-    assert stored(store, uid) == [an_instance(uid, "exited", reason=reason)]
+    assert stored(store, uid) == [an_instance(uid, "exited", reason=reason, cause="nodeLost")]
     assert JOB in wakes.since()
 
 

@@ -128,6 +128,14 @@ def test_an_eviction_is_recorded_with_its_stop_and_keeps_its_cause() -> None:
     assert (on.job.status.node, on.job.status.last_exit.code, on.job.status.restarts.moved) == ("node-b", 0, 1)
 
 
+@pytest.mark.parametrize(("rule", "phase"), [("replace", "starting"), ("stop", "stopping"), ("hold", "stopping")])
+def test_only_replace_leaves_a_terminating_machine_as_soon_as_it_disconnects(rule, phase) -> None:
+    on = stage(onDisconnect=rule).up().state("node-a", connected=False, terminating_since=START)
+    on.ending = {"node-a": START}
+    on.run()
+    assert outcome(on) == (phase, "evicted", 0, 0)
+
+
 def test_a_job_whose_machine_was_terminated_before_its_reconcile_was_evicted_not_lost() -> None:
     on = stage(requirements=NO_RESTARTS).up().state("node-a", silent=True, lost=True, given_up=True)
     on.ending = {"node-a": on.now}
