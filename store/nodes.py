@@ -27,8 +27,6 @@ KEEP_TAILS = 2
 """Log tails kept for each job: of the current and the previous attempt."""
 KEEP_ENDED = 5
 """Finished instances kept for each job."""
-CAUSE_COLUMN = "not_ready_detail"
-"""An exited instance has no readiness, so this column holds the cause of its exit."""
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """Keys of the promised intervals, which are stored with the inventory in one column."""
@@ -188,7 +186,7 @@ def put_instance(tx: Tx, instance: Instance) -> None:
     known = tx.known("instances", instance.uid)
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
     if (cause := values.pop("cause")) is not None:
-        values[CAUSE_COLUMN] = cause
+        values["not_ready_detail"] = f"{cause}\n{instance.not_ready_detail}"  # the cause has no column of its own
     tx.defer(_upsert_instance, values, instance.uid)
     if known is not None:
         others = (one for one in known if one.id != instance.id)
@@ -263,6 +261,7 @@ def _read_instances(rows: Iterable[Row[Any]]) -> tuple[Instance, ...]:
 def _read_instance(row: Row[Any]) -> Instance:
     ports = () if row.ports == "[]" else tuple(json.loads(row.ports))
     values = {**row._mapping, "ports": ports, "ready": bool(row.ready)}
-    if row.state == "exited" and values[CAUSE_COLUMN] in CAUSES:
-        values["cause"] = values.pop(CAUSE_COLUMN)
+    cause, separator, detail = row.not_ready_detail.partition("\n")
+    if row.state == "exited" and separator and cause in CAUSES:
+        values |= {"cause": cause, "not_ready_detail": detail}
     return Instance(**values)

@@ -192,8 +192,8 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing_r
     orphans = hello.orphans & {*(one.id for one in stored.values()), *(claim.instance for claim in claims)}
     for key, instance in stored.items():
         if instance.alive and key not in reported and instance.id not in orphans:
-            lost = replace(instance, state="exited", cause="nodeLost", reason=missing_reason, not_ready_detail="")
-            put_instance(tx, replace(lost, at=max(instance.at, tx.now)))
+            at = max(instance.at, tx.now)
+            put_instance(tx, replace(instance, state="exited", cause="nodeLost", reason=missing_reason, at=at))
     superseded = []
     claimed = {(claim.uid, claim.instance) for claim in claims}
     current = {(claim.uid, claim.current) for claim in claims}

@@ -100,6 +100,7 @@ async def test_a_job_that_is_slow_to_get_ready_says_why_and_is_ended_when_its_gr
     ended = await world.state(job, "exited")
     assert (ended.reason, ended.signal, ended.ready_at) == ("not ready within 0.5 s: false exited with 1", 15, None)
     assert ended.not_ready_detail == "false exited with 1"
+    assert ended.cause == "probeFailed"
 
 
 async def test_a_job_that_stops_answering_its_liveness_is_ended(world: World):
