@@ -22,7 +22,7 @@ from rmctl.controllers.kinds.job.instances import (
     unconfirmed_starts,
 )
 from rmctl.controllers.kinds.job.messages import utc_time
-from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, last_exit_of
+from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
@@ -37,6 +37,8 @@ States = Mapping[str, InstanceState]
 """The state of each claimed instance, by its id."""
 DISCONNECTED_CHECK_SECONDS = 30.0
 """How often a job checks an instance without a claim on a disconnected node: changes of that node do not wake it."""
+EVICTION_CHECK_SECONDS = 1.0
+"""How often an evicted job checks whether its node has disconnected, or its time to stop is up."""
 UNFENCED = "it was started before onDisconnect became stop, so its node does not stop it"
 
 
@@ -164,16 +166,6 @@ def _deleted(builder: DecisionBuilder) -> Decision:
     return builder.build(condition("Ready", False, "Deleting", "is being deleted"), finalizers=remaining)
 
 
-def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
-    """Record how an instance ended that was ordered to stop."""
-    rows = [builder.view.instance(claim.instance) for claim in builder.ended_claims]
-    newest = max((row for row in rows if row is not None and not row.alive), key=lambda row: row.at, default=None)
-    known = builder.status.last_exit
-    if newest is None or (known is not None and known.at >= newest.at):
-        return builder
-    return builder.with_status(last_exit=last_exit_of(newest))
-
-
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:
     """Ready of a job on a silent or lost node: Unknown. None if the node is heard."""
     state = builder.view.node(node)
@@ -218,6 +210,8 @@ def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance], states: 
         state = states.get(instance)
         if instance not in claimed and not view.node(node).connected:
             due.append(builder.now + DISCONNECTED_CHECK_SECONDS)
+        if node in view.ending:
+            due.append(builder.now + EVICTION_CHECK_SECONDS)
         if isinstance(state, StartSent):
             due.append(next_start_check(state.record, builder.now))
         stop_key = instances.read(instance).stop_key
