@@ -64,6 +64,7 @@ def gpus(fleet: Fleet, node: str) -> list[str]:
 
 @pytest.mark.req("S11")
 def test_a_job_is_kept_to_the_cards_that_are_its_own(house: House, tmp_path: Path) -> None:
+    house.machine.has(*CARDS, *LINKED)
     house.healthy(2, "true")
     path = tmp_path / "pair.yaml"
     path.write_text(JOB)
