@@ -16,7 +16,6 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
-from rmctl.resources.records.exits import CAUSES
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, streams
 from rmctl.store.db.transaction import Tx
@@ -185,8 +184,6 @@ def ended_at_once(tx: Tx, node: str, since: float, within: float) -> tuple[Insta
 def put_instance(tx: Tx, instance: Instance) -> None:
     known = tx.known("instances", instance.uid)
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
-    if (cause := values.pop("cause")) is not None:
-        values["not_ready_detail"] = f"{cause}\n{instance.not_ready_detail}"  # the cause has no column of its own
     tx.defer(_upsert_instance, values, instance.uid)
     if known is not None:
         others = (one for one in known if one.id != instance.id)
@@ -260,8 +257,4 @@ def _read_instances(rows: Iterable[Row[Any]]) -> tuple[Instance, ...]:
 
 def _read_instance(row: Row[Any]) -> Instance:
     ports = () if row.ports == "[]" else tuple(json.loads(row.ports))
-    values = {**row._mapping, "ports": ports, "ready": bool(row.ready)}
-    cause, separator, detail = row.not_ready_detail.partition("\n")
-    if row.state == "exited" and separator and cause in CAUSES:
-        values |= {"cause": cause, "not_ready_detail": detail}
-    return Instance(**values)
+    return Instance(**{**row._mapping, "ports": ports, "ready": bool(row.ready)})

@@ -336,6 +336,7 @@ instances = Table(
     Column("not_ready_detail", Text, nullable=False),
     Column("handover", Text),
     Column("image_digest", Text),
+    Column("cause", Text),
     Index("ix_instances_node", "node"),
 )
 move_slots = Table(

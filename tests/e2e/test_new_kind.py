@@ -156,7 +156,10 @@ def test_its_spec_is_checked_and_changed_and_its_time_runs_out(fleet: Fleet) -> 
 
 
 def test_it_survives_a_restart_without_a_migration(fleet: Fleet) -> None:
-    assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(LEASE)).code == 0
+    kept = {**LEASE, "metadata": {"name": "hatch"}}
+    assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(kept)).code == 0
+    before = fleet.rmctl("get", "leases", "-o", "name").out
+    assert "lease/hatch\n" in before
     assert fleet.rmctl("server", "stop").code == 0
     assert fleet.server().line.startswith("rmctl server ready")
-    assert fleet.rmctl("get", "leases", "-o", "name").out == "lease/door\n"
+    assert fleet.rmctl("get", "leases", "-o", "name").out == before

@@ -14,18 +14,19 @@ from rmctl.store.auth import api_tokens
 from rmctl.store.store import Store
 from tests.support import postgres
 
-MIGRATION = Path(__file__).resolve().parents[3] / "migrations" / "versions" / "0013_token_limits.py"
+MIGRATION = Path(__file__).resolve().parents[3] / "migrations" / "versions" / "0013_token_limits_exit_causes.py"
 ISSUED = (("token", "user", "ana"), ("link", "page", "ana"), ("session", "session", "ana"), ("local", "page", "root"))
 
 
 def upgrade_again(store: Store) -> None:
-    """Take the table back to schema 0012, and run the migration on its rows."""
+    """Take the tables back to schema 0012, and run the migration on its rows."""
     spec = importlib.util.spec_from_file_location("migration", MIGRATION)
     migration = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(migration)
     with store.engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
         for column in ("projects", "parent"):
             connection.exec_driver_sql(f"ALTER TABLE credentials DROP COLUMN {column}")
+        connection.exec_driver_sql("ALTER TABLE instances DROP COLUMN cause")
         migration.upgrade()
 
 

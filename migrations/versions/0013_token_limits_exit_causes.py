@@ -1,4 +1,4 @@
-"""The projects that a token is limited to, and the parent of a derived credential."""
+"""The projects that a token is limited to, the parent of a derived credential, and why an instance ended."""
 
 from __future__ import annotations
 
@@ -28,3 +28,4 @@ def upgrade() -> None:
     op.add_column("credentials", sa.Column("projects", sa.Text(), nullable=True))
     op.add_column("credentials", sa.Column("parent", sa.Text(), nullable=True))
     op.execute(ADOPT)
+    op.add_column("instances", sa.Column("cause", sa.Text(), nullable=True))
