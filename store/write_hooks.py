@@ -19,14 +19,14 @@ from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.resource import Resource
-from rmctl.store import nodes, queue
+from rmctl.store import nodes, queue, template_users
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger, move_slots
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import machines, sold_out
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.specs import labels, template_users
+from rmctl.store.specs import labels
 
 _forget_machine = prepared(delete(machines).where(machines.c.node == bindparam("n")))
 _ask_again = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))

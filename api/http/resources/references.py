@@ -18,11 +18,10 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, Ref, people, shown
 from rmctl.resources.resource import Resource, Spec
 from rmctl.resources.validation import Invalid
-from rmctl.store import resources
+from rmctl.store import resources, template_users
 from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
-from rmctl.store.specs import template_users
 
 Stored = Resource[Any, Any]
 EXPERIMENTS = "experiments"

@@ -12,11 +12,10 @@ from rmctl.api.http.memo import Memo
 from rmctl.api.http.resources.references import References
 from rmctl.controllers import admission
 from rmctl.resources.names import Ref
-from rmctl.store import queue, resources
+from rmctl.store import queue, resources, template_users
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, has_new_spec
 from rmctl.store.resource_rows import resource_of
-from rmctl.store.specs import template_users
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, Served, a_document, serving
 from tests.support.stores import bypass_writer
