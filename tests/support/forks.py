@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Mapping, Sequence
 from functools import cache
-from multiprocessing import forkserver, reduction
+from multiprocessing import connection, forkserver, reduction
 from pathlib import Path
 from typing import IO
 
@@ -24,6 +24,8 @@ READ_AT_EXEC = ("LD_", "PYTHON", "LANG", "LC_", "TZ", "GRPC_")
 """Prefixes of the variables that the loader, the interpreter or a native library reads only once."""
 
 _context = multiprocessing.get_context("forkserver")
+_polling = threading.Lock()
+"""An exit status can be read only once: a second thread would get 255. Starting a process polls all the others."""
 
 
 def can_fork(environment: Mapping[str, str]) -> bool:
@@ -52,20 +54,23 @@ class Forked:
         streams = [_Descriptor(fd) for fd in (stdin.fileno(), writer, stderr.fileno())]
         self.args = ["rmctl", *words]
         self._process = _context.Process(target=_run, args=(self.args, dict(env), cwd or Path.cwd(), streams))
-        self._process.start()
+        with _polling:
+            self._process.start()
         os.close(writer)
         self.pid: int = self._process.pid
         self.stdout = os.fdopen(reader)
 
     @property
     def returncode(self) -> int | None:
-        return self._process.exitcode
+        with _polling:
+            return self._process.exitcode
 
     def poll(self) -> int | None:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        self._process.join(timeout)
+        if self.returncode is None:
+            connection.wait([self._process.sentinel], timeout)
         if self.returncode is None:
             raise subprocess.TimeoutExpired(self.args, timeout)
         return self.returncode
