@@ -29,7 +29,17 @@ BUNDLE_LABEL = "rmctl/bundle"
 ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
-RULES = ("jobName", "template", "count", "coLocateWith", "separateFrom", "exclusive", "singleUse", "startDateTime")
+RULES = (
+    "jobName",
+    "template",
+    "count",
+    "coLocateWith",
+    "separateFrom",
+    "exclusive",
+    "singleUse",
+    "runToCompletion",
+    "startDateTime",
+)
 PROCESS = {"command", "image", "container", "working_dir", "env", "secret_env", "parameters", "restarted_at", "node"}
 POLICY = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
 """Requirements about failures: changing them does not restart a running instance."""
@@ -237,6 +247,8 @@ def _job(
         errors.extend(invalid.errors)
         return None
     found = [*_without_image(parsed), *_misplaced_files(parsed)]
+    if parsed.run_to_completion and parsed.restart_on == "always":
+        found.append(("runToCompletion", "true cannot be combined with restartOn: always, which never completes"))
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in found)
     labels = {
         BUNDLE_LABEL: key.bundle,
@@ -305,6 +317,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "separateFrom": sorted(rules.separate[job]) or None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
+        "runToCompletion": entry.run_to_completion or None,
     }
     return {field: value for field, value in fields.items() if value is not None}
 

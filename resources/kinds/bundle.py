@@ -46,6 +46,8 @@ class UpdateRule(Frozen):
     strategy: Literal["backupFirst", "allAtOnce"] = "backupFirst"
     """`backupFirst` updates the backup replica and waits until it is ready before updating the primary; the jobs of an
     entry with `count` are updated one at a time. `allAtOnce` updates all jobs concurrently."""
+    max_unavailable: Annotated[Int, Field(ge=1, le=10_000)] = 1
+    """The number of jobs per entry that updates, reloads and moves together may take out of service."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout stops if the updated jobs that it is waiting for are not ready within this time."""
 

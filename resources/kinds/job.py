@@ -76,6 +76,8 @@ class JobSpec(Work, Spec):
     """The entry's `exclusive`."""
     single_use: Bool = False
     """The entry's `singleUse`."""
+    run_to_completion: Bool = False
+    """The entry's `runToCompletion`."""
     images: tuple[Text, ...] = ()
     """The job's `image` and its template's `images`. The scheduler prefers nodes that have them."""
     node: Text | None = None
@@ -106,6 +108,11 @@ class JobSpec(Work, Spec):
     def by_clock(self) -> bool:
         """Whether the job runs at the times of its schedule. A backup does not, or each run would happen twice."""
         return self.schedule is not None and self.role == "primary"
+
+    @property
+    def runs_to_completion(self) -> bool:
+        """Whether its work has an end, so that a running instance is left to finish."""
+        return self.run_to_completion or self.by_clock
 
 
 class LastExit(Frozen):
@@ -315,6 +322,54 @@ class Move(Frozen):
         return self.phase in MOVE_ENDS
 
 
+DisruptionCause = Literal[
+    "update", "restart", "reload", "addresses", "move", "stop", "deletion", "eviction", "schedule"
+]
+
+
+class Permit(Frozen):
+    """A job's permission to be unavailable. Other jobs of its entry wait while it is held."""
+
+    cause: DisruptionCause
+    """Why the job is being disturbed."""
+    since: Instant
+    """When the permit was taken."""
+    deadline: Instant
+    """When the permit expires, even if the job is not ready again."""
+    instance: str
+    """The ID of the instance that is being stopped, moved or reloaded."""
+    exempt: bool = False
+    """Whether the disruption ignored `update.maxUnavailable`, as `rmctl stop --now` and an eviction do."""
+
+
+DeferralReason = Literal[
+    "Busy",
+    "LastReady",
+    "RunningToCompletion",
+    "NoFit",
+    "NoImage",
+    "NoSecret",
+    "Pulling",
+    "Reloading",
+    "FilesRefused",
+    "Replacing",
+    "ReplacementFailed",
+]
+
+
+class Deferral(Frozen):
+    """A change or move that has not been carried out yet. The current instance keeps running meanwhile."""
+
+    cause: DisruptionCause
+    """What is waiting."""
+    reason: DeferralReason
+    """What it is waiting for. `Busy`: another job's permit. `LastReady`: another job of its entry to become ready.
+    `RunningToCompletion`: the end of the current run. `NoFit`, `NoImage`, `NoSecret`: the new instance could not start.
+    `Pulling`, `Reloading`, `Replacing`: work in progress. `FilesRefused`, `ReplacementFailed`: the change has failed."""
+    message: str
+    """The reason in words, with what would help."""
+
+
 class JobStatus(Status):
     """The observed state of a job."""
 
@@ -398,7 +453,13 @@ class JobStatus(Status):
     image_digest: str | None = None
     """The digest of the image with which this run became ready. Restarts after a failure reuse it."""
     kept: bool = False
-    """Whether the old instance keeps serving while the new image is being pulled or the new files are being written."""
+    """Whether the instance is ready, but does not have the latest spec or files yet. `deferred` says why."""
+    disruption: Permit | None = None
+    """Set while the job is being stopped, moved or reloaded on purpose, until it is ready again or has failed."""
+    deferred: Deferral | None = None
+    """Set while a change or a move is waiting."""
+    restarted_at: Instant | None = None
+    """The `spec.restartedAt` with which the current run began."""
     files_generation: int = 0
     """The generation whose files were last written for a running instance."""
     next_node: str | None = None

@@ -477,6 +477,9 @@ class JobEntry(GivenWork):
     """Reserve a whole node for this job and the jobs co-located with it."""
     single_use: Bool = False
     """Terminate the instance that was launched for this job once the job has left it. Requires `exclusive`."""
+    run_to_completion: Bool = False
+    """Whether the job's work has an end. Drains, updates and restarts let a running instance finish, as they do for a
+    cron job. Cannot be combined with `restartOn: always`."""
     start_date_time: Text | None = None
     """The earliest time at which the job starts, in RFC 3339 format. Defaults to the bundle's `startDateTime`."""
     schedule: Annotated[Schedule | None, BeforeValidator(_schedule)] = None

@@ -61,6 +61,7 @@ class NodeServiceSpec(Spec):
     refused_fields: ClassVar[Mapping[str, str]] = {
         **REFUSED_FIELDS,
         "schedule": "a node service always runs; put jobs with a schedule into a bundle",
+        "runtocompletion": "a node service always runs; put jobs that have an end into a bundle",
         "count": "a node service has one job on each node",
         "jobname": "jobs of a node service are named after their nodes; remove the field",
         "node": 'spec.nodes selects the nodes by their labels, as in nodes: "disk=ssd"',

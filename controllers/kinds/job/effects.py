@@ -32,6 +32,7 @@ PLACEMENT_FIELDS = {
     "separate_from",
     "exclusive",
     "single_use",
+    "run_to_completion",
     "images",
     "node",
     "peers",

@@ -1,0 +1,198 @@
+"""The one rule that says whether a job may be stopped, reloaded or moved now.
+
+The job's reconciler asks before it disturbs an instance. `plan`, `why` and `drain --dry-run` ask the same question.
+
+A job's *peers* are the other jobs of its entry, across `count` and both replicas, or the other jobs of its node
+service. A ready job takes a *permit* when it is disturbed, and holds it until it is ready again or has failed. Only the
+job's own reconcile writes that permit, in the transaction that read the peers. Write transactions are serial, so the
+next job to ask sees it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Literal
+
+from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.names import people
+
+PERMIT_TIMEOUT_SECONDS = 600.0
+"""For owners without `update.readyTimeoutSeconds`."""
+FINAL_SHARE_OF_DRAIN = 1 / 3
+"""During this last part of its timeout, a forced drain no longer waits for other jobs."""
+
+
+class Urgency(IntEnum):
+    """Each level waives one more rule."""
+
+    NORMAL = 0
+    FORCED = 1
+    """May take the last ready job: `--force`."""
+    IMMEDIATE = 2
+    """Does not wait for permits either: `restart JOB`, or a forced drain that is running out of time."""
+    OVERRIDE = 3
+    """Also ends a run-to-completion job: `stop --now`, deletion, eviction."""
+
+
+@dataclass(frozen=True)
+class Request:
+    cause: DisruptionCause
+    urgency: Urgency = Urgency.NORMAL
+    overlap: bool = False
+    """The replacement is ready before the old instance stops."""
+
+
+@dataclass(frozen=True)
+class Budget:
+    """How many jobs of one group may be disturbed concurrently, and for how long."""
+
+    max_unavailable: int = 1
+    all_at_once: bool = False
+    timeout_seconds: float = PERMIT_TIMEOUT_SECONDS
+
+    @classmethod
+    def of(cls, owner: object) -> Budget:
+        match owner:
+            case Bundle():
+                update = owner.spec.update
+                return cls(update.max_unavailable, update.strategy == "allAtOnce", update.ready_timeout_seconds)
+            case NodeService():
+                return cls(owner.spec.update.max_unavailable)
+            case _:
+                return cls()
+
+
+@dataclass(frozen=True)
+class Go:
+    needs_permit: bool = True
+    exempt: bool = False
+    """The request ignores the budget."""
+    leaves_none_ready: bool = False
+    """The job is the last ready one of several, and nothing replaces it first. Callers warn about that."""
+
+
+@dataclass(frozen=True)
+class Wait:
+    reason: Literal["RunningToCompletion", "Busy", "LastReady"]
+    job: Job
+    """The job to wait for: the one that is running, holds a permit, or is not ready."""
+
+
+def may_disturb(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
+    """`siblings` are the other jobs of the same bundle or node service.
+
+    Co-located jobs move as one: each of them needs a go, and the first permit covers them all.
+    """
+    mates = co_located(job, siblings) if request.cause == "move" else []
+    if any(mate.status.disruption is not None and mate.status.disruption.cause == "move" for mate in mates):
+        return Go(needs_permit=is_serving(job))
+    moving = {job.uid, *(mate.uid for mate in mates)}
+    others = [sibling for sibling in siblings if sibling.uid not in moving]
+    answers = [_judge(member, others, request, budget) for member in (job, *mates)]
+    return next((answer for answer in answers if isinstance(answer, Wait)), answers[0])
+
+
+def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
+    if request.urgency < Urgency.OVERRIDE and is_running_to_completion(job):
+        return Wait("RunningToCompletion", job)
+    if not is_serving(job):
+        return Go(needs_permit=False)
+    peers = peers_of(job, others, with_stopped=request.cause == "move")
+    covered = request.overlap or any(is_serving(peer) and peer.status.disruption is None for peer in peers)
+    is_last = bool(peers) and not covered
+    if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
+        return Go(exempt=True, leaves_none_ready=is_last)
+    holders = [other for other in others if other.status.disruption is not None]
+    other_replica = [holder for holder in holders if holder.spec.role != job.spec.role]
+    same_group = [holder for holder in holders if is_same_group(job, holder)]
+    if other_replica or len(same_group) >= budget.max_unavailable:
+        return Wait("Busy", (other_replica or same_group)[0])
+    if is_last and request.urgency < Urgency.FORCED and not job.spec.node_service:
+        if same_group:
+            return Wait("Busy", same_group[0])
+        if request.cause != "addresses":  # the peers may be down because they have the old address too
+            return Wait("LastReady", peers[0])
+    return Go(leaves_none_ready=is_last)
+
+
+def is_serving(job: Job) -> bool:
+    """Whether the job has a ready instance, whichever spec that was started with."""
+    ready = conditions.find(job.status.conditions, "Ready")
+    return job.status.phase == "running" and (job.status.kept or (ready is not None and ready.status == "True"))
+
+
+def is_running_to_completion(job: Job) -> bool:
+    """Whether the job's work has an end and may have begun."""
+    if not job.spec.runs_to_completion and job.status.schedule is None:
+        return False
+    return job.status.phase in ("starting", "running") and job.status.instance_id is not None
+
+
+def is_same_group(job: Job, other: Job) -> bool:
+    return job.spec.node_service or other.spec.entry == job.spec.entry
+
+
+def peers_of(job: Job, siblings: Sequence[Job], *, with_stopped: bool) -> list[Job]:
+    """The jobs that could serve in place of this one.
+
+    A job that an operator has stopped counts only `with_stopped`: it must not block updates forever.
+    """
+    return [
+        other
+        for other in siblings
+        if is_same_group(job, other) and not other.deleting
+        if other.status.phase != "completed" and other.spec.schedule is None
+        if with_stopped or other.spec.active or is_serving(other)
+    ]
+
+
+def co_located(job: Job, siblings: Sequence[Job]) -> list[Job]:
+    """The jobs that must share a node with this one."""
+    names = job.spec.co_locate_with
+    return [other for other in siblings if other.spec.role == job.spec.role and other.spec.job_name in names]
+
+
+def urgency_of_drain(drain: Drain, now: float) -> Urgency:
+    """An interruption is a forced drain."""
+    if not drain.runs or not (drain.spec.force or drain.status.force):
+        return Urgency.NORMAL
+    hurry = drain_hurries_at(drain)
+    return Urgency.IMMEDIATE if hurry is not None and now >= hurry else Urgency.FORCED
+
+
+def drain_hurries_at(drain: Drain) -> float | None:
+    """When a forced drain stops waiting for permits, in unix seconds."""
+    started, ends_at = drain.status.started, drain.status.ends_at
+    return None if started is None or ends_at is None else ends_at - (ends_at - started) * FINAL_SHARE_OF_DRAIN
+
+
+_ACTIVITY: dict[DisruptionCause, str] = {
+    "update": "being updated",
+    "restart": "restarting",
+    "reload": "reloading its files",
+    "addresses": "restarting with new addresses",
+    "move": "moving",
+    "stop": "being stopped",
+    "deletion": "being deleted",
+    "eviction": "being evicted",
+    "schedule": "starting its next run",
+}
+
+
+def explain(wait: Wait, cause: DisruptionCause) -> str:
+    """What a job is waiting for and what would help, as a clause that follows "is waiting: "."""
+    name, permit = people(wait.job.name), wait.job.status.disruption
+    match wait.reason:
+        case "RunningToCompletion":
+            return f"{name} is running to completion; `rmctl stop {name} --now` ends it"
+        case "Busy":
+            return f"{name} is {_ACTIVITY[cause if permit is None else permit.cause]}, and has to be ready again first"
+        case "LastReady":
+            way_out = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
+            return f"it is the last ready job, and {name} is not ready; {way_out} does not wait"
