@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sqlalchemy import event
+from sqlalchemy import Engine, event
 
 from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import prepare
@@ -47,6 +47,8 @@ CREATE TRIGGER sim_vcpu AFTER INSERT ON allocations WHEN
   BEGIN SELECT violated(NEW.node || ' has claims of ' || (SELECT milli FROM sim_claimed WHERE node = NEW.node)); END;
 """
 """Invariants of the rows, checked by triggers."""
+_idle_engines: list[Engine] = []
+"""Disposed engines. The next run gets a new, empty database from one, but keeps its compiled statements."""
 
 
 class Publishing:
@@ -110,7 +112,9 @@ class Disk:
         self._path = SHM / f"rmctl-simulation-{os.getpid()}-{seed}.db" if file else None
         if self._path is not None:
             self._path.write_bytes(_template())
-        self.engine = open_engine(self._path, synchronous="OFF")
+        reusable = None if file or not _idle_engines else _idle_engines.pop()
+        self.engine = reusable or open_engine(self._path, synchronous="OFF")
+        self.engine.dispose()  # a task of the previous run may have connected while it was unwinding
         self._readers: list[PinnedConnection] = []
         self._all: list[Any] = []
 
@@ -122,6 +126,8 @@ class Disk:
             self._all.append(connection)
             if self._path is None:
                 connection.deserialize(_template())
+
+        self._on_connect = _tell
 
     @functools.cached_property
     def beside(self) -> PinnedConnection:
@@ -159,9 +165,12 @@ class Disk:
 
     def close(self) -> None:
         self.engine.dispose()
+        event.remove(self.engine, "connect", self._on_connect)
         for connection in self._all:
             connection.close()
-        if self._path is not None:
+        if self._path is None:
+            _idle_engines.append(self.engine)
+        else:
             for path in (self._path, *(self._path.with_name(self._path.name + end) for end in ("-wal", "-shm"))):
                 path.unlink(missing_ok=True)
 

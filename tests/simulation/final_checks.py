@@ -51,13 +51,13 @@ class FinalChecks:
             server.store.writer.catch_up()
         return server
 
-    def problems(self) -> list[str]:
-        """Why the fleet is not settled; empty once it is."""
+    def first_problem(self) -> str | None:
+        """Why the fleet is not settled; None once it is."""
         server = self._informed_server()
         if server is None or server.manager is None:
-            return ["there is no server"]
+            return "there is no server"
         with self._world.committed() as tx:
-            return list(self._problems(tx, server))
+            return next(self._problems(tx, server), None)
 
     def check_in_calm(self) -> None:
         """Between faults: every node has a pass ahead of it, and the fleet view equals the store."""

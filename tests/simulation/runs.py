@@ -8,14 +8,18 @@ import subprocess
 import time
 import traceback
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.simulation.profiles import PROFILES
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
 
-MOST_VIOLATIONS = 5
+MAX_VIOLATIONS = 5
+PROGRESS_SECONDS = 60.0
+RUNS_PER_COLLECTION = 20
 
 
 @dataclass
@@ -48,27 +52,56 @@ class Plan:
 
 
 def play(plan: Plan, share: int) -> Tally:
-    """Every so many runs of the plan, by the number of processes."""
+    """Run this process's share of the plan: every `plan.processes`-th run, starting with number `share`."""
     log_nothing()
     began, tally = time.perf_counter(), Tally()
-    runs = itertools.count(share, plan.processes)
-    most = None if plan.seeds is None else plan.seeds * len(plan.profiles)
-    for run in runs:
-        over = time.perf_counter() - began >= plan.seconds if most is None else run >= most
-        if over or tally.violations >= MOST_VIOLATIONS:
-            return tally
-        seed, profile = plan.first + run // len(plan.profiles), plan.profiles[run % len(plan.profiles)]
-        world = World(seed, profile)
-        try:
-            world.run()
-        except Exception as error:  # any exception is a finding, printed with its seed
-            tally.violations += 1
-            print(f"{profile} {seed}: {type(error).__name__}: {error}", flush=True)
-            if tally.violations == 1:
-                print_failure(world, error)
-        tally.add(Tally(1, world.scheduler.steps, world.scheduler.monotonic / 3600, 0, world.counts))
-        if tally.seeds % 20 == 0:
-            gc.collect()
+    reported = began
+    total = None if plan.seeds is None else plan.seeds * len(plan.profiles)
+    with manual_collection():
+        for run in itertools.count(share, plan.processes):
+            over = time.perf_counter() - began >= plan.seconds if total is None else run >= total
+            if over or tally.violations >= MAX_VIOLATIONS:
+                break
+            seed, profile = plan.first + run // len(plan.profiles), plan.profiles[run % len(plan.profiles)]
+            if time.perf_counter() - reported >= PROGRESS_SECONDS and seed > plan.first:
+                reported = time.perf_counter()
+                print(progress(plan, share, seed - 1, tally), flush=True)
+            tally.add(run_seed(seed, profile, verbose=not tally.violations))
+            if tally.seeds % RUNS_PER_COLLECTION == 0:
+                gc.collect()
+    return tally
+
+
+@contextmanager
+def manual_collection() -> Iterator[None]:
+    """A run's objects live until it ends, so collecting garbage during a run only costs time."""
+    gc.disable()
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+        gc.enable()
+
+
+def progress(plan: Plan, share: int, last: int, tally: Tally) -> str:
+    """With several processes, the seeds up to the lowest `last` of them are covered."""
+    process = f"process {share + 1} of {plan.processes}: " if plan.processes > 1 else ""
+    profiles = "every profile" if len(plan.profiles) == len(PROFILES) else ", ".join(plan.profiles)
+    return f"{process}seeds {plan.first} to {last} of {profiles} done, {tally.violations} violations"
+
+
+def run_seed(seed: int, profile: str, *, verbose: bool) -> Tally:
+    world, violations = World(seed, profile), 0
+    try:
+        world.run()
+    except Exception as error:  # any exception is a finding, printed with its seed
+        violations = 1
+        print(f"{profile} {seed}: {type(error).__name__}: {error}", flush=True)
+        if verbose:
+            print_failure(world, error)
+    tally = Tally(1, world.scheduler.steps, world.scheduler.monotonic / 3600, violations, world.counts.copy())
+    world.scheduler.close()
     return tally
 
 

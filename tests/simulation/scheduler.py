@@ -113,7 +113,9 @@ class Scheduler:
         self._sleeping: list[tuple[float, int, Wait]] = []
         self._order = itertools.count()
         self._dead: set[object] = set()
-        self._graveyard: list[SimTask] = []
+        self._tasks: list[SimTask] = []
+        """Every task, so that a killed one is not finalized, which would run its `finally` blocks."""
+        self._closed = False
 
     @property
     def now(self) -> float:
@@ -125,13 +127,20 @@ class Scheduler:
     def spawn(self, name: str, target: Callable[[], None], process: object = None) -> SimTask:
         task = SimTask(self, name, target, process)
         self._ready.append(task)
+        self._tasks.append(task)
         return task
 
     def kill(self, process: object) -> None:
         """The tasks of the process never run again, and run no `finally` either."""
         self._dead.add(process)
-        self._graveyard += [task for task in self._ready if task.process is process]
         self._ready = [task for task in self._ready if task.process is not process]
+
+    def close(self) -> None:
+        """Unwind all tasks. The garbage collector cannot free a suspended greenlet, nor the run that it refers to."""
+        self._closed = True
+        for task in self._tasks:
+            self.current = task
+            task.greenlet.throw()
 
     def dead(self, process: object) -> bool:
         return process in self._dead
@@ -158,6 +167,8 @@ class Scheduler:
         return wait
 
     def leave(self) -> None:
+        if self._closed:
+            raise greenlet.GreenletExit
         if self.forbidden or self.held:
             self._illegal_yield = AssertionError(
                 "a task yielded inside a transaction or while it held the planning lock"
@@ -184,7 +195,6 @@ class Scheduler:
             if task is None:
                 return
             if task.process in self._dead:
-                self._graveyard.append(task)
                 continue
             seconds = self.stall(task)
             if seconds:

@@ -204,10 +204,10 @@ class World:
         good = 0
         while good < 2:
             self.scheduler.sleep(8.0)
-            problems = self.final_checks.problems()
-            good = 0 if problems else good + 1
-            if problems and self.scheduler.monotonic > patience:
-                self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problems[0]}")
+            problem = self.final_checks.first_problem()
+            good = 0 if problem else good + 1
+            if problem and self.scheduler.monotonic > patience:
+                self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problem}")
                 return
         self._over = True
 
