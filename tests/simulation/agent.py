@@ -9,10 +9,12 @@ from rmctl.agent.errors import (
     CANCELLED,
     INVALID_SPEC,
     NO_CAPACITY,
+    NO_IMAGE,
     NOT_PREPARED,
     NOT_RUNNING,
     OTHER_FINGERPRINT,
     PORT_TAKEN,
+    UNSUPPORTED,
 )
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS
 from rmctl.agent.server.session import Heartbeats
@@ -21,6 +23,7 @@ from rmctl.api.agents.reports import Welcomed
 from rmctl.controllers.providers.agent_commands import (
     Command,
     Handover,
+    PullImage,
     StartJob,
     StartPrepared,
     StopJob,
@@ -29,7 +32,8 @@ from rmctl.controllers.providers.agent_commands import (
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Answer, Applied, Deferred, Rejected
 from tests.simulation.environment import Simulated
-from tests.simulation.machine import Machine, Process
+from tests.simulation.images import MISSING_IMAGE
+from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
 from tests.simulation.network import Ack, Beat, Link, Result, Session
 from tests.simulation.scheduler import Turn
 
@@ -52,7 +56,7 @@ class SimAgent:
     def __init__(self, world: World, name: str, zone: str, latency: float, token: str = "", address: str = "") -> None:
         self.world = world
         self.name = name
-        address, drivers = address or f"10.0.0.{ord(name[-1])}", (Driver("process"),)
+        address, drivers = address or f"10.0.0.{ord(name[-1])}", (Driver("process"), Driver("container"))
         self.inventory = Inventory(CAPACITY_MILLI, 4, 1024, address=address, zone=zone, drivers=drivers)
         self.token = token or f"join-{name}"
         self.credential = f"credential-of-{name}-that-is-long-enough-to-be-taken"
@@ -230,6 +234,9 @@ class SimAgent:
                 self.world.watcher.sent(command)
                 self._open += 1
                 self.environment.spawn(f"obey-{command.effect[-9:]}", lambda: self._obey(session, command))
+            case PullImage() as pull:
+                self.world.watcher.sent(pull)
+                self._results.append(Result(pull.effect, self.machine.images.pull(pull.image, always=pull.always)))
             case Handover() as step:
                 self.world.watcher.sent(step)
                 self.environment.spawn(f"step-{step.effect[-9:]}", lambda: self._hand_over(session, step))
@@ -357,7 +364,10 @@ class SimAgent:
         process = self.machine.processes.get(command.instance)
         if process is None or not process.running:
             return Rejected("this instance does not run here", NOT_RUNNING)
+        if any(file.path == CONFIG_FILE and file.text.startswith(REFUSED_TEXT) for file in command.files):
+            return Rejected(f"cannot write {CONFIG_FILE}", UNSUPPORTED)
         process.command = replace(process.command, files=command.files)
+        self.machine.read_config(process)
         return Applied(command.instance)
 
     def _stop_as(self, command: Command) -> Answer:
@@ -377,6 +387,8 @@ class SimAgent:
             return Applied(command.instance)
         if "invalid" in command.spec.parameters:
             return Rejected("the program does not exist", INVALID_SPEC)
+        if command.spec.image == MISSING_IMAGE:
+            return Rejected("its registry has no such image", NO_IMAGE)
         alive = [process for process in self.machine.processes.values() if process.alive]
         used = sum(process.command.capacity_milli for process in alive)
         if used + command.capacity_milli > CAPACITY_MILLI:

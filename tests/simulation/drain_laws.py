@@ -36,6 +36,8 @@ class DrainLaws:
         """When each node was last opened by a person."""
         self._ended: set[str] = set()
         """Nodes whose machines are to be terminated."""
+        self._terminated: set[str] = set()
+        """The same nodes, by name."""
 
     def written(self, resource: Resource[Any, Any]) -> None:
         match resource:
@@ -67,6 +69,23 @@ class DrainLaws:
         """Whether the provider has announced to take the machine."""
         return "interruption" in self._closed[node]
 
+    def was_drained(self, node: str | None) -> bool:
+        return node in self._drains
+
+    def forced_share_elapsed(self, node: str | None) -> float:
+        """How much of the timeout of the node's forced drain has passed; -1 if it has no such drain in progress."""
+        drain = self._drains.get(node or "")
+        if drain is None or not drain.runs or not (drain.spec.force or drain.status.force):
+            return -1.0
+        started, ends_at = drain.status.started, drain.status.ends_at
+        if started is None or ends_at is None:
+            return 0.0
+        return max(self._world.scheduler.now - started, 0.0) / (ends_at - started) if ends_at > started else 1.0
+
+    def evicts(self, node: str | None) -> bool:
+        """Whether a forced drain of the node has timed out, or its machine is being terminated."""
+        return node in self._terminated or self.forced_share_elapsed(node) >= 1 - ROUNDING_SECONDS
+
     def _check_times(self, drain: Drain) -> None:
         """The start of a drain never changes, and its end never moves back."""
         before, status = self._drains.get(drain.name), drain.status
@@ -85,6 +104,7 @@ class DrainLaws:
         if node.status.terminate is None or node.uid in self._ended:
             return
         self._ended.add(node.uid)
+        self._terminated.add(node.name)
         self._world.counts["machines ended"] += 1
         drain = self._drains.get(node.name)
         here = (one for one in self._world.watcher.allocations.values() if one.node == node.name)

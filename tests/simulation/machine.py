@@ -10,6 +10,7 @@ from rmctl.agent.shim.processes import FENCED, RESTARTED, STOPPED
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import NODE_SHUTDOWN, ExitCause
+from tests.simulation.images import ImageCache
 from tests.simulation.output import Output
 
 if TYPE_CHECKING:
@@ -17,6 +18,12 @@ if TYPE_CHECKING:
 
 READY_SECONDS = 1.0
 FENCE_GRACE_SECONDS = 9.0
+CONFIG_FILE = "app.conf"
+BAD_TEXT = "bad"
+"""A job exits soon after it has read a configuration file that starts with this."""
+REFUSED_TEXT = "refused"
+"""The agent cannot write such a configuration file for a running instance."""
+BAD_TEXT_SECONDS = 0.5
 REASONS = {"stopped": STOPPED, "fenced": FENCED, "nodeLost": RESTARTED, "nodeShutdown": NODE_SHUTDOWN}
 
 
@@ -33,6 +40,7 @@ class Process:
     """It was stopped before it ran, and exits so many seconds after its start."""
     told: bool = False
     """The server has stored its exit."""
+    image_digest: str | None = None
     output: Output = field(init=False)
 
     @property
@@ -42,6 +50,9 @@ class Process:
     @property
     def running(self) -> bool:
         return self.facts.alive and self.facts.state not in ("prepared", "starting")
+
+    def file(self, path: str) -> str | None:
+        return next((file.text for file in self.command.files if file.path == path), None)
 
     @property
     def fenced(self) -> bool:
@@ -58,6 +69,7 @@ class Machine:
         self.skew = 0.0
         self.processes: dict[str, Process] = {}
         self.fence_at = 0.0
+        self.images = ImageCache(world)
         self._changed = changed
         self._clock = world.scheduler
 
@@ -89,8 +101,15 @@ class Machine:
     def fork(self, process: Process, pid: int) -> None:
         command, process.began = process.command, self._clock.monotonic
         process.facts = replace(process.facts, state="running", pid=pid, started_at=self.now(), at=self.now())
-        self._clock.later(READY_SECONDS, lambda: self._ready(process))
         script = command.spec.parameters
+        if "unready" in script:
+            self._clock.later(float(script["unready"]), lambda: self.end(process, "probeFailed", signal=15))
+        else:
+            self._clock.later(READY_SECONDS, lambda: self._ready(process))
+        if command.spec.image is not None:
+            always = command.spec.container is not None and command.spec.container.pull == "always"
+            process.image_digest = command.image_digest or self.images.digest(command.spec.image, always=always)
+        self.read_config(process)
         if "exits" in script:
             code = int(script.get("code", 1))
             self._clock.later(float(script["exits"]), lambda: self.end(process, "exited", code=code))
@@ -100,6 +119,10 @@ class Machine:
         process.output.begin()
         if process.doomed is not None:
             self.wind_down(process, process.doomed, "stopped")
+
+    def read_config(self, process: Process) -> None:
+        if (process.file(CONFIG_FILE) or "").startswith(BAD_TEXT):
+            self._clock.later(BAD_TEXT_SECONDS, lambda: self.end(process, "exited", code=1))
 
     def wind_down(self, process: Process, seconds: float, cause: ExitCause) -> None:
         """Ask the process to stop; it exits after `seconds`."""
@@ -147,7 +170,7 @@ class Machine:
 
     def _ready(self, process: Process) -> None:
         if process.facts.state == "running":
-            self.become(process, state="ready", ready_at=self.now())
+            self.become(process, state="ready", ready_at=self.now(), image_digest=process.image_digest)
 
     def _watch_fence(self, process: Process) -> None:
         """Stop the process once the fence is reached, unless a heartbeat has moved it."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -36,14 +36,16 @@ class Movers:
         self._random = world.random
         self._write = write
 
-    def migrate(self) -> None:
+    def migrate(self, strategies: Sequence[str | None] = STRATEGIES, forced: float = 0.0) -> None:
         """Ask a job to move, now and then to a certain node. Controllers ask without the checks of the API."""
         pick = self._random.choice
         draw, name = self._random.random(), f"{self._random.getrandbits(32):08x}"
         target = pick(self._world.nodes).name if self._random.random() < 0.3 else None
         document: Document = {
-            name: value for name, value in {"strategy": pick(STRATEGIES), "targetNodeId": target}.items() if value
+            name: value for name, value in {"strategy": pick(strategies), "targetNodeId": target}.items() if value
         }
+        if forced and self._random.random() < forced:
+            document |= {"force": True, "reason": "it cannot wait"}
         checked = self._random.random() < 0.7
 
         def ask(tx: Tx) -> None:

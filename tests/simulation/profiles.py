@@ -104,6 +104,8 @@ class Profile:
     """How many jobs an entry may make; empty for one each."""
     alerts: bool = False
     """Whether an alert reports problems."""
+    mixed: bool = False
+    """Whether the workload is drawn from features.py instead of `operations`."""
     varied: bool = True
     """Whether there are templates, reservations, schedules and webhooks beside the bundles, and placements are replayed
     at the end.
@@ -264,6 +266,20 @@ PROFILES = {
             **{**SMALL, "copies": 0.8, "pool": {**SMALL["pool"], "disruption": {"maxMoving": 3}}},
             rented=0.6,
             stall_seconds=(0.1, 0.5, 3.0),
+        ),
+        Profile(
+            "mixed",
+            Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
+            mixed=True,
+            **{
+                **SMALL,
+                "changes": 4,
+                "pauses": (0.0, 0.3, 1.0, 3.0, 6.0),
+                "span_seconds": 15.0,
+                "pace": 0.25,
+                "stops": (0.0, 0.2, 3.0),
+                "pool": {**SMALL["pool"], "disruption": {"maxMoving": 3}},
+            },
         ),
         Profile(
             "servers",

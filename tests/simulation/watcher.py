@@ -6,12 +6,15 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from sqlalchemy import select
+
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job.instances import wanted
 from rmctl.controllers.node_loss import is_reclaimed
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
@@ -19,7 +22,10 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, queue
-from rmctl.store.notifications import Released, Reserved, ResourceDeleted, ResourceWritten
+from rmctl.store.db import tables
+from rmctl.store.db.statements import prepared
+from rmctl.store.notifications import EffectDue, Released, Reserved, ResourceDeleted, ResourceWritten
+from tests.simulation.disruption_laws import DisruptionLaws
 from tests.simulation.drain_laws import DrainLaws
 from tests.simulation.machine import Process
 from tests.simulation.move_laws import MoveLaws
@@ -38,6 +44,9 @@ BACK_SECONDS = 10.0
 """After its node returns, an older instance is stopped within five seconds, and exits within four more."""
 LATE_SECONDS = 15.0
 """A key or an effect that is due for longer without any fault has been forgotten."""
+_command_keys = prepared(
+    select(tables.effects.c.uid, tables.effects.c.key).where(tables.effects.c.provider == "agents")
+)
 
 
 class Watcher:
@@ -50,6 +59,9 @@ class Watcher:
         self.spares = SpareLaws(world)
         self.peers = PeerLaws(world)
         self.services = ServiceLaws(world)
+        self.disruptions = DisruptionLaws(world)
+        self.owners: dict[str, Bundle | NodeService] = {}
+        self._commands: set[tuple[str, str]] = set()
         self.kinds: set[str] = set()
         self.jobs: dict[str, Job] = {}
         self.allocations: dict[str, Allocation] = {}
@@ -72,6 +84,7 @@ class Watcher:
     def follow(self, notes: Sequence[object]) -> None:
         moving = self._moving()
         self._follow(notes)
+        self._follow_commands(notes)
         if any(
             isinstance(note, ResourceWritten | ResourceDeleted) and isinstance(note.resource, Node) for note in notes
         ):
@@ -82,6 +95,16 @@ class Watcher:
             with self._world.committed() as tx:
                 for problem in self.moves.slot_problems(tx):
                     self._world.fail(problem)
+
+    def _follow_commands(self, notes: Sequence[object]) -> None:
+        """Show the laws the commands to agents that this commit has recorded."""
+        if self.disruptions.needs_reports or any(isinstance(note, EffectDue) for note in notes):
+            with self._world.committed() as tx:
+                keys = [tuple(row) for row in tx.execute(_command_keys) if tuple(row) not in self._commands]
+                self._commands.update(keys)
+                commands = [record for key in keys if (record := effects.find(tx, *key)) is not None]
+                self.disruptions.committed(tx, commands)
+        self.disruptions.end_commit()
 
     def _moving(self) -> list[tuple[str, str, int]]:
         """The jobs that move, and the number of the phase."""
@@ -122,11 +145,15 @@ class Watcher:
         self.drains.written(resource)
         self.spares.written(resource)
         self.services.written(resource)
+        self.disruptions.written(resource)
         match resource:
+            case Bundle() | NodeService():
+                self.owners[resource.uid] = resource
             case Job():
                 before, self.jobs[resource.uid] = self.jobs.get(resource.uid), resource
                 self.peers.written(before, resource)
                 self.moves.written(resource)
+                self.disruptions.job_written(before, resource)
                 self._check_observed_spec(resource)
                 self._check_completion(before, resource)
                 made = resource.status.restarts
@@ -171,6 +198,9 @@ class Watcher:
             return
         if job.status.run_fingerprint != run_fingerprint(job.spec):
             self._world.fail(f"{job.ref} reports generation {job.generation} as observed, but describes another spec")
+
+    def is_heard(self, node: str) -> bool:
+        return self._phases.get(node) == "running"
 
     def is_lost(self, node: str | None) -> bool:
         return node is None or self._phases.get(node) == "lost"
@@ -232,6 +262,7 @@ class Watcher:
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         """Another instance of the job may run only on a node that was disconnected when this one was placed."""
         self.peers.forking(command)
+        self.disruptions.forking(command)
         for node in self._world.nodes:
             for other in list(node.machine.alive()):
                 if other.facts.uid == command.job_uid:

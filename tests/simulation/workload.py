@@ -46,7 +46,7 @@ class Client:
         self._world = world
         self._random = world.random
         self._last = ""
-        self._movers = Movers(world, self._write)
+        self._movers = Movers(world, self.write)
         self.acknowledged: dict[str, str | None] = {}
         self._overwritten: set[str] = set()
         """Bundles whose last write is a request that had timed out."""
@@ -62,7 +62,7 @@ class Client:
                 self._place(Ref(kind, name, PROJECT), document)
         else:
             for number in range(profile.bundles):
-                self._put(f"b{number}", self._bundle())
+                self.put(f"b{number}", self._bundle())
         if profile.alerts:
             self._place(Ref("alert", "ops", PROJECT), ALERT)
         names, weights = list(profile.operations), list(profile.operations.values())
@@ -71,7 +71,7 @@ class Client:
             operation = self._random.choices(names, weights)[0]
             getattr(self, "_" + operation.replace(" ", "_"))()
 
-    def _write(self, work: Callable[[Tx], Any]) -> Any:
+    def write(self, work: Callable[[Tx], Any]) -> Any:
         while self._world.server is None:
             self._world.scheduler.sleep(0.5)
         server = self._world.pick_server()
@@ -83,14 +83,14 @@ class Client:
         return self._last
 
     def _apply(self) -> None:
-        self._put(self._pick_bundle(), self._bundle())
+        self.put(self._pick_bundle(), self._bundle())
 
     def _again(self) -> None:
         name = self._last or self._pick_bundle()
-        self._put(name, self._random.choice([None, self._bundle()]))
+        self.put(name, self._random.choice([None, self._bundle()]))
 
     def _delete(self) -> None:
-        self._put(self._pick_bundle(), None)
+        self.put(self._pick_bundle(), None)
 
     def _reserve(self) -> None:
         """Create, change or delete a reservation for the jobs of a bundle. Some preempt others."""
@@ -111,7 +111,7 @@ class Client:
             elif not found.deleting:
                 resources.replace(tx, found, document=document)
 
-        self._write(reserve)
+        self.write(reserve)
 
     def _seesaw(self) -> None:
         """Two jobs compete for the same capacity: one starts at about the moment at which the other one stops."""
@@ -119,7 +119,7 @@ class Client:
         for name in (down, up):
             if name not in self.acknowledged:
                 entry = a_job_entry("j0", requirements={"requiredCapacity": 4}, startMode="manual")
-                self._put(name, {"pool": "local", "jobs": [entry]})
+                self.put(name, {"pool": "local", "jobs": [entry]})
         self._turn(down, active=False)
         there_and_back = 2 * self._world.nodes[0].link.up.latency
         self._world.scheduler.sleep(self._random.choice(self._world.profile.stops) + there_and_back)
@@ -131,9 +131,9 @@ class Client:
             if job is not None:
                 _set_active(tx, job, active=active, now=not active)
 
-        self._write(turn)
+        self.write(turn)
 
-    def _put(self, name: str, document: Document | None) -> None:
+    def put(self, name: str, document: Document | None) -> None:
         ref = Ref("bundle", name, PROJECT)
 
         def apply(tx: Tx) -> str | None:
@@ -167,7 +167,7 @@ class Client:
             return work(tx)
 
         self.acknowledged.pop(name, None)
-        answer = self._write(write)
+        answer = self.write(write)
         if answer is not LOST and not isinstance(answer, Exception) and name not in self._overwritten:
             self.acknowledged[name] = answer
 
@@ -242,7 +242,7 @@ class Client:
                 job = jobs[int(draw * len(jobs))]
                 _set_active(tx, job, active=active, now=now)
 
-        self._write(switch)
+        self.write(switch)
 
     def _restart(self) -> None:
         ref = Ref("bundle", self._pick_bundle(), PROJECT)
@@ -265,7 +265,7 @@ class Client:
             if found is not None:
                 resources.replace(tx, found, document={**found.document, "cordoned": cordoned})
 
-        self._write(cordon)
+        self.write(cordon)
 
     def _delete_machine(self) -> None:
         """Delete a node that has its machine from the cloud, if possible one whose launch is under way."""
@@ -277,7 +277,7 @@ class Client:
             if found := launching or ordered:
                 resources.request_deletion(tx, found[int(draw * len(found))])
 
-        self._write(delete)
+        self.write(delete)
 
     def _spares(self) -> None:
         """Change how many spares the pool keeps ready, or delete its spare pool."""
@@ -294,7 +294,7 @@ class Client:
             elif not found.deleting:
                 resources.replace(tx, found, document={**found.document, "targetCount": target})
 
-        self._write(put)
+        self.write(put)
 
     def _service(self) -> None:
         """Create, change or delete a node service. Some select only a part of the nodes."""
@@ -318,7 +318,7 @@ class Client:
             elif not found.deleting:
                 resources.replace(tx, found, document={**document, "job": job})
 
-        self._write(put)
+        self.write(put)
 
     def _label(self) -> None:
         """Change whether the node services with a selector select a node."""
@@ -330,7 +330,7 @@ class Client:
                 others = {key: value for key, value in found.labels.items() if key != "odd"}
                 resources.replace(tx, found, labels=others if "odd" in found.labels else {**others, "odd": "1"})
 
-        self._write(label)
+        self.write(label)
 
     def _migrate(self) -> None:
         self._movers.migrate()
@@ -360,7 +360,7 @@ class Client:
                     said = {**found.annotations, LOST_ANNOTATION: rfc3339(tx.now)}
                     resources.replace(tx, found, annotations=said)
 
-            self._write(give_up)
+            self.write(give_up)
 
     def _patience(self) -> None:
         """Change the time limits after which nodes are silent and lost."""
@@ -372,10 +372,10 @@ class Client:
             resources.replace(tx, pool, document={**pool.document, "disconnect": disconnect})
 
         self._world.lost_seconds = min(self._world.lost_seconds, limits[1])
-        self._write(change)
+        self.write(change)
 
     def _place(self, ref: Ref, document: Document) -> None:
-        self._write(lambda tx: resources.find(tx, ref) or resources.create(tx, ref, document))
+        self.write(lambda tx: resources.find(tx, ref) or resources.create(tx, ref, document))
 
     def _template(self, name: str | None = None) -> None:
         ref = Ref("template", name or self._random.choice(TEMPLATES), PROJECT)
@@ -388,7 +388,7 @@ class Client:
             else:
                 resources.replace(tx, found, document=document)
 
-        self._write(put)
+        self.write(put)
 
 
 def _set_active(tx: Tx, job: Resource[Any, Any], *, active: bool, now: bool) -> None:

@@ -20,8 +20,10 @@ from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
 from tests.simulation.faults import Faults
 from tests.simulation.final_checks import FinalChecks
+from tests.simulation.images import Registry
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
+from tests.simulation.mix import Mix
 from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.rented import Rented
 from tests.simulation.scheduler import Scheduler
@@ -66,7 +68,9 @@ class World:
         self.disk = Disk(self.scheduler, seed, self.fail, file=self.profile.file)
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
+        self.registry = Registry()
         self.client = Client(self)
+        self.mix = Mix(self) if self.profile.mixed else None
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
@@ -75,7 +79,7 @@ class World:
             self._prepare()
             for _ in range(self.profile.servers):
                 self.boot()
-            self.run_fault("client", self.client.run)
+            self.run_fault("client", (self.mix or self.client).run)
             Faults(self).begin()
             self.machines.begin()
             self.outside.spawn("healer", self._heal)

@@ -1,0 +1,234 @@
+"""Laws about stopping jobs on purpose: permits, the budget of a group, and run-to-completion jobs.
+
+They restate the rules instead of calling `may_disturb`, and they do not trust a permit's own `exempt` flag.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job, Permit
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.resource import Resource
+from rmctl.store import nodes
+from rmctl.store.db.transaction import Tx
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+ROUNDING_SECONDS = 0.002
+
+
+def ready_instance(job: Job | None) -> str | None:
+    """The instance that the job's status calls ready, whichever spec it was started with."""
+    if job is None or job.status.phase != "running":
+        return None
+    ready = conditions.find(job.status.conditions, "Ready")
+    return job.status.instance_id if job.status.kept or (ready is not None and ready.status == "True") else None
+
+
+def same_group(job: Job, other: Job) -> bool:
+    return job.owner == other.owner and (job.spec.node_service or job.spec.entry == other.spec.entry)
+
+
+class DisruptionLaws:
+    """The watcher reports every write in order, and then the commands that the commit has recorded."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._owner_restarts: set[tuple[str, float | None]] = set()
+        self._forced_jobs: set[str] = set()
+        """Jobs, by uid, for which `migrate --force` was requested."""
+        self._permitted: set[str] = set()
+        """Instances for which a permit was held at some point of the current commit."""
+        self._unprotected: set[str] = set()
+        """Ready instances that may not be stopped or reloaded without a permit."""
+        self._left_service: list[tuple[Job, str]] = []
+        self._file_digests: dict[str, list[Document]] = {}
+        """By instance: the file digests of its start, and of each reload."""
+        self._finishing: set[str] = set()
+        """Instances of run-to-completion jobs that the server knows to be running."""
+        self._overridden: set[str] = set()
+        self._runs: dict[tuple[object, ...], str] = {}
+
+    def written(self, resource: Resource[Any, Any]) -> None:
+        match resource:
+            case Bundle() | NodeService():
+                self._owner_restarts.add((resource.uid, resource.spec.restarted_at))
+            case Migration() if resource.spec.force:
+                self._forced_jobs.add(resource.labels.get(JOB_UID_LABEL, ""))
+            case _:
+                pass
+
+    def job_written(self, before: Job | None, job: Job) -> None:
+        held, permit = None if before is None else before.status.disruption, job.status.disruption
+        self._permitted.update(p.instance for p in (held, permit) if p is not None)
+        if before is not None and permit is not None and (held is None or held.instance != permit.instance):
+            self._world.counts[f"permits for {permit.cause}"] += 1
+            self._check_budget(before, job, permit)
+        deferred, earlier = job.status.deferred, None if before is None else before.status.deferred
+        if deferred and (earlier is None or (earlier.cause, earlier.reason) != (deferred.cause, deferred.reason)):
+            self._world.counts[f"{deferred.cause} deferred by {deferred.reason}"] += 1
+        was, now = ready_instance(before), ready_instance(job)
+        if was is not None and was != now:
+            self._left_service.append((job, was))
+        if now is not None:
+            self._unprotected.add(now)
+        self._follow_run(before, job)
+
+    # permits
+
+    def _check_budget(self, before: Job, job: Job, permit: Permit) -> None:
+        """A new permit neither exceeds `maxUnavailable` nor takes the last ready job, unless it is exempt."""
+        owner = self._world.watcher.owners.get(job.owner or "")
+        if owner is None or self._ignores_budget(before, permit, owner):
+            return
+        mates = job.spec.co_locate_with if permit.cause == "move" else ()
+        siblings = [
+            other
+            for other in self._world.watcher.jobs.values()
+            if other.owner == job.owner and other.uid != job.uid
+            if other.spec.role != job.spec.role or other.spec.job_name not in mates
+        ]
+        holders = [other for other in siblings if other.status.disruption is not None]
+        takes = f"{job.ref} takes a permit for {permit.cause}"
+        if other_replica := [other.name for other in holders if other.spec.role != job.spec.role]:
+            self._world.fail(f"{takes} while {other_replica} of the other replica hold one")
+        in_group = [other.name for other in holders if same_group(job, other)]
+        if len(in_group) >= owner.spec.update.max_unavailable:
+            self._world.fail(f"{takes} while {in_group} hold one, with maxUnavailable {len(in_group)} or less")
+        peers = [other for other in siblings if same_group(job, other) and _is_peer(other, permit)]
+        covered = any(ready_instance(peer) and peer.status.disruption is None for peer in peers)
+        if peers and not covered and ready_instance(before) and not self._may_take_last(job, permit):
+            self._world.fail(f"{takes}, and none of {[peer.name for peer in peers]} is ready without one")
+
+    def _ignores_budget(self, job: Job, permit: Permit, owner: Bundle | NodeService) -> bool:
+        all_at_once = isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce"
+        drains = self._world.watcher.drains
+        return (
+            self._is_overridden(job)
+            or (all_at_once and permit.cause != "move")
+            or (not job.spec.active and drains.was_drained(job.status.node))
+            or drains.forced_share_elapsed(job.status.node) >= 2 / 3 - ROUNDING_SECONDS
+        )
+
+    def _is_overridden(self, job: Job) -> bool:
+        """Deletion, `stop --now`, `restart JOB`, `overlap: replace`, an eviction or a preemption."""
+        spec, status = job.spec, job.status
+        own_restart = spec.restarted_at is not None and (job.owner, spec.restarted_at) not in self._owner_restarts
+        return (
+            job.deleting
+            or (own_restart and spec.restarted_at != status.restarted_at)
+            or (spec.schedule is not None and spec.schedule.overlap == "replace")
+            or (spec.runs_to_completion and job.uid in self._forced_jobs)
+            or status.reservation is not None
+            or self._world.watcher.drains.evicts(status.node)
+        )
+
+    def _may_take_last(self, job: Job, permit: Permit) -> bool:
+        move = job.status.move
+        return (
+            job.spec.node_service
+            or permit.cause == "addresses"
+            or (move is not None and move.strategy != "stopThenStart")
+            or (permit.cause == "move" and job.uid in self._forced_jobs)
+            or self._world.watcher.drains.forced_share_elapsed(job.status.node) >= 0
+        )
+
+    # commands
+
+    def committed(self, tx: Tx, commands: list[EffectRecord]) -> None:
+        """Every stop or rollout reload of a ready instance has a permit."""
+        for job, instance in self._left_service:
+            replaced = ready_instance(job) is not None
+            if replaced or instance in self._permitted or not self._is_reported_ready(tx, job.uid, instance):
+                self._unprotected.discard(instance)
+        for command in commands:
+            instance = command.request.get("instance", "")
+            if command.kind == "StopJob":
+                self._check_permit(tx, command, instance)
+                self._check_left_to_finish(tx, command, instance)
+            elif command.kind in ("StartJob", "PrepareJob"):
+                self._file_digests[instance] = [_file_digests(command.request["spec"])]
+            elif command.kind == "WriteFiles":
+                earlier, digests = self._file_digests.setdefault(instance, []), _file_digests(command.request)
+                if earlier and digests != earlier[-1]:
+                    self._check_permit(tx, command, instance)
+                earlier.append(digests)
+
+    def end_commit(self) -> None:
+        self._permitted.clear()
+        self._left_service.clear()
+
+    @property
+    def needs_reports(self) -> bool:
+        """Whether `committed` has work to do even without commands."""
+        return bool(self._left_service)
+
+    def _check_permit(self, tx: Tx, command: EffectRecord, instance: str) -> None:
+        job = self._world.watcher.jobs.get(command.uid)
+        permit = None if job is None else job.status.disruption
+        if instance in self._permitted or (permit is not None and permit.instance == instance):
+            if command.kind == "StopJob":
+                self._unprotected.discard(instance)
+        elif instance in self._unprotected and self._is_reported_ready(tx, command.uid, instance):
+            self._world.fail(f"{command.owner} orders {command.words} for a ready instance without a permit")
+
+    def _is_reported_ready(self, tx: Tx, uid: str, instance: str) -> bool:
+        row = next((row for row in nodes.list_instances(tx, uid=uid) if row.id == instance), None)
+        return row is not None and row.state == "ready" and row.ready and self._world.watcher.is_heard(row.node)
+
+    # run-to-completion jobs
+
+    def _follow_run(self, before: Job | None, job: Job) -> None:
+        instance = None if before is None else before.status.instance_id
+        if before is None or instance is None or not before.spec.runs_to_completion:
+            return
+        if before.status.phase == "running":
+            self._finishing.add(instance)
+        if self._is_overridden(before) or not job.spec.runs_to_completion or not self._has_claim(instance):
+            self._overridden.add(instance)
+        if not job.spec.active and self._world.watcher.drains.was_drained(before.status.node):
+            self._world.counts["stopped runs on drained nodes"] += 1
+
+    def _has_claim(self, instance: str) -> bool:
+        return any(claim.instance == instance for claim in self._world.watcher.allocations.values())
+
+    def _check_left_to_finish(self, tx: Tx, command: EffectRecord, instance: str) -> None:
+        """Only an override stops a running run-to-completion job."""
+        if instance in self._finishing and instance not in self._overridden and self._has_claim(instance):
+            self._world.fail(f"{command.owner} is running to completion, and orders {command.words}")
+
+    def forking(self, command: StartJob) -> None:
+        """A run-to-completion job with `drop` starts at most once per run."""
+        job = self._world.watcher.jobs.get(command.job_uid)
+        if job is None or not job.spec.runs_to_completion or command.spec.requirements.on_runtime_failure != "drop":
+            return
+        run_generation = command.instance.rsplit(".", 2)[1]
+        run = (job.uid, run_generation, command.run_time or job.status.history_generation)
+        first = self._runs.setdefault(run, command.instance)
+        if first != command.instance:
+            self._world.fail(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}")
+
+    def leftovers(self) -> Iterator[str]:
+        for job in self._world.watcher.jobs.values():
+            if job.status.disruption is not None:
+                yield f"{job.ref} still holds a permit for {job.status.disruption.cause}"
+
+
+def _is_peer(other: Job, permit: Permit) -> bool:
+    """Completed, deleted and cron jobs cannot stand in for a job. Stopped ones count only for moves."""
+    if other.deleting or other.status.phase == "completed" or other.spec.schedule is not None:
+        return False
+    return other.spec.active or permit.cause == "move" or ready_instance(other) is not None
+
+
+def _file_digests(request: Document) -> Document:
+    return {path: file.get("digest") for path, file in request.get("files", {}).items()}

@@ -1,0 +1,265 @@
+"""The features that the profile `mixed` combines. To add one, write a function and register it.
+
+A *trait* changes what is deployed, and every seed draws each trait with its own probability. An *action* is something
+that happens to the deployment; every seed draws a few kinds, and repeats them in a random order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
+from tests.simulation.images import MISSING_IMAGE
+from tests.simulation.machine import BAD_TEXT, CONFIG_FILE, REFUSED_TEXT
+
+if TYPE_CHECKING:
+    from tests.simulation.mix import Mix
+
+Step = Callable[["Mix"], None]
+READY_LIST = "upstreams"
+LIST_TEXT = "${each.address}:${each.port},"
+
+
+@dataclass(frozen=True)
+class Feature:
+    """`weight` is the probability of a trait, or the relative weight of an action."""
+
+    apply: Step
+    weight: float
+    requires: tuple[str, ...] = ()
+    """Traits that a seed must have drawn."""
+    excludes: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return self.apply.__name__
+
+    def fits(self, traits: set[str]) -> bool:
+        return traits.issuperset(self.requires) and traits.isdisjoint(self.excludes)
+
+
+TRAITS: list[Feature] = []
+ACTIONS: list[Feature] = []
+
+
+def register(
+    features: list[Feature], weight: float, *, requires: tuple[str, ...] = (), excludes: tuple[str, ...] = ()
+) -> Callable[[Step], Step]:
+    def add(step: Step) -> Step:
+        features.append(Feature(step, weight, requires, excludes))
+        return step
+
+    return add
+
+
+# Traits. They are drawn and applied in this order.
+
+
+@register(TRAITS, 0.7)
+def count(mix: Mix) -> None:
+    mix.web["count"] = mix.pick(2, 2, 3)
+    mix.update["maxUnavailable"] = mix.pick(1, 1, 2)
+
+
+@register(TRAITS, 0.2)
+def backup(mix: Mix) -> None:
+    mix.bundle["resiliencePolicy"] = {"sameNode": mix.pick("forbid", "allow")}
+    mix.web["count"] = min(mix.web.get("count", 1), 2)
+
+
+@register(TRAITS, 0.06)
+def all_at_once(mix: Mix) -> None:
+    mix.update["strategy"] = "allAtOnce"
+
+
+@register(TRAITS, 0.25)
+def overlap(mix: Mix) -> None:
+    mix.web["migrationStrategy"] = "overlap"
+
+
+@register(TRAITS, 0.3)
+def reload(mix: Mix) -> None:
+    mix.web |= {"files": {CONFIG_FILE: "first"}, "reloadSignal": "HUP"}
+
+
+@register(TRAITS, 0.25)
+def image(mix: Mix) -> None:
+    mix.web |= {"image": "app:1", "container": {"pull": mix.pick("ifMissing", "always")}}
+
+
+@register(TRAITS, 0.25, requires=("image",), excludes=("overlap",))
+def volume(mix: Mix) -> None:
+    mix.web["container"]["volumes"] = {"/data": "data"}
+
+
+@register(TRAITS, 0.12)
+def address(mix: Mix) -> None:
+    """`web` restarts when `db` moves."""
+    mix.add_entry("db")
+    mix.web["env"] = {"DB": "${job.db.address}"}
+
+
+@register(TRAITS, 0.06, excludes=("count",))
+def co_located(mix: Mix) -> None:
+    mix.add_entry("sidecar", coLocateWith=["web"])
+
+
+@register(TRAITS, 0.2)
+def run_to_completion(mix: Mix) -> None:
+    entry = mix.add_entry("batch", runToCompletion=True, parameters={"exits": mix.pick(6, 15, 30), "code": 0})
+    _vary_run(mix, entry)
+
+
+@register(TRAITS, 0.12)
+def cron(mix: Mix) -> None:
+    schedule = {"cron": "* * * * *", "overlap": mix.pick("skip", "replace")}
+    entry = mix.add_entry("report", schedule=schedule, parameters={"exits": mix.pick(4, 12, 25), "code": 0})
+    _vary_run(mix, entry)
+    mix.world.scheduler.offset += 55 - mix.world.scheduler.now % 60  # so that the first run meets the actions
+
+
+def _vary_run(mix: Mix, entry: Document) -> None:
+    """Let updates of `web`, and the address of `db`, reach a job whose work has an end."""
+    entry["requirements"]["onRuntimeFailure"] = mix.pick("drop", "avoidSpare")
+    if "address" in mix.traits:
+        entry["env"] = {"DB": "${job.db.address}"}
+    mix.updated.append(entry)
+
+
+@register(TRAITS, 0.15, excludes=("backup",))
+def node_service(mix: Mix) -> None:
+    job = {"command": ["run"], "parameters": {"version": 0}, "requirements": {"requiredCapacity": 0.5}}
+    mix.service = {"pool": "local", "update": {"maxUnavailable": mix.pick(1, 2)}, "job": job}
+
+
+@register(TRAITS, 0.15)
+def final_drain(mix: Mix) -> None:
+    mix.drains_at_end = True
+
+
+# Actions
+
+
+@register(ACTIONS, 4)
+def good_update(mix: Mix) -> None:
+    mix.release()
+
+
+@register(ACTIONS, 3)
+def bad_update(mix: Mix) -> None:
+    """The new version crashes before or after it is ready, or never becomes ready."""
+    mix.release(mix.pick({"exits": 0.5}, {"exits": 3}, {"unready": 4}))
+
+
+@register(ACTIONS, 1, excludes=("volume",))
+def oversized_update(mix: Mix) -> None:
+    requirements = mix.web["requirements"]
+    with mix.temporarily(requirements, "requiredCapacity", 64):
+        mix.apply()
+
+
+@register(ACTIONS, 0.7)
+def missing_secret(mix: Mix) -> None:
+    with mix.temporarily(mix.web, "secretEnv", {"TOKEN": {"secret": "absent", "key": "token"}}):
+        mix.apply()
+
+
+@register(ACTIONS, 2, requires=("image",))
+def missing_image(mix: Mix) -> None:
+    with mix.temporarily(mix.web, "image", MISSING_IMAGE):
+        mix.apply()
+
+
+@register(ACTIONS, 4, requires=("image",))
+def new_image(mix: Mix) -> None:
+    mix.web["image"] = f"app:{mix.next_version()}"
+    mix.apply()
+
+
+@register(ACTIONS, 5, requires=("image",))
+def moved_tag(mix: Mix) -> None:
+    """Push another image under the same tag, and have a job start again."""
+    mix.world.registry.push(mix.web["image"])
+    mix.pick(scale, crash, migrate, restart)(mix)
+
+
+@register(ACTIONS, 10, requires=("reload",))
+def new_file(mix: Mix) -> None:
+    mix.web["files"][CONFIG_FILE] = f"{mix.pick('good', 'good', 'good', BAD_TEXT, REFUSED_TEXT)} {mix.next_version()}"
+    mix.apply()
+
+
+@register(ACTIONS, 8, requires=("node_service",))
+def service_update(mix: Mix) -> None:
+    assert mix.service is not None
+    mix.service["job"]["parameters"] = {"version": mix.next_version(), **mix.pick({}, {}, {"exits": 0.5})}
+    mix.apply_service()
+
+
+@register(ACTIONS, 1, requires=("count",))
+def scale(mix: Mix) -> None:
+    if "count" in mix.traits:
+        mix.web["count"] = mix.pick(*{1, 2, 3} - {mix.web["count"]})
+        mix.apply()
+
+
+@register(ACTIONS, 1.5)
+def restart(mix: Mix) -> None:
+    mix.bundle["restartedAt"] = rfc3339(mix.world.scheduler.now)
+    mix.apply()
+
+
+@register(ACTIONS, 0.7)
+def restart_job(mix: Mix) -> None:
+    """The API refuses this for a run-to-completion job that is running."""
+    mix.patch_job(lambda now: {"restartedAt": rfc3339(now)}, where=lambda job: not job.spec.runs_to_completion)
+
+
+@register(ACTIONS, 1)
+def stop_job(mix: Mix) -> None:
+    immediately = mix.pick(True, False)
+    mix.patch_job(lambda now: {"active": False} | ({"restartedAt": rfc3339(now)} if immediately else {}))
+
+
+@register(ACTIONS, 5)
+def drain(mix: Mix) -> None:
+    mix.movers.drain()
+    if mix.pick(True, False):
+        mix.later(mix.movers.uncordon)
+
+
+@register(ACTIONS, 1.5)
+def interrupt(mix: Mix) -> None:
+    mix.movers.interrupt()
+
+
+@register(ACTIONS, 2.5)
+def migrate(mix: Mix) -> None:
+    mix.movers.migrate(strategies=(None, None, "stopThenStart", "overlap"), forced=0.2)
+
+
+@register(ACTIONS, 2.5)
+def unready(mix: Mix) -> None:
+    """An instance fails its readiness probe for a while."""
+    if (running := mix.pick_process()) is not None:
+        machine, process = running
+        machine.become(process, ready=False)
+        mix.later(lambda: machine.become(process, ready=True) if process.alive else None, seconds=mix.pick(3, 12))
+
+
+@register(ACTIONS, 1)
+def crash(mix: Mix) -> None:
+    if (running := mix.pick_process()) is not None:
+        machine, process = running
+        machine.end(process, "exited", signal=9)
+
+
+@register(ACTIONS, 0.7)
+def lost_node(mix: Mix) -> None:
+    link = mix.pick(*mix.world.nodes).link
+    link.cut()
+    mix.world.disturb()
+    mix.later(link.restore, seconds=mix.world.lost_seconds + 8)

@@ -1,0 +1,58 @@
+"""A container registry whose tags move, and the images that a simulated node has pulled from it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rmctl.agent.containers.images import LASTS
+from rmctl.resources.records.effect import Applied, Deferred
+from rmctl.resources.records.images import digest_of
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+MISSING_IMAGE = "app:missing"
+PULL_SECONDS = (0.0, 0.5, 3.0)
+REFUSED_RETRY_SECONDS = 30.0
+
+
+class Registry:
+    """Has every image except `MISSING_IMAGE`, and never deletes a digest."""
+
+    def __init__(self) -> None:
+        self._tags: dict[str, str] = {}
+        self._pushes = 0
+
+    def push(self, image: str) -> str:
+        self._pushes += 1
+        digest = self._tags[image] = f"sha256:{self._pushes:064x}"
+        return digest
+
+    def resolve(self, image: str) -> str:
+        return digest_of(image) or self._tags.get(image) or self.push(image)
+
+
+class ImageCache:
+    """A node keeps the digest that a tag had when it was pulled."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._digests: dict[str, str] = {}
+        self._arrivals: dict[str, float] = {}
+
+    def pull(self, image: str, *, always: bool) -> Applied | Deferred:
+        """Answers immediately, like the agent: `Deferred` until the image has arrived."""
+        if image == MISSING_IMAGE:
+            return Deferred(f"{image}: its registry has no such image", REFUSED_RETRY_SECONDS, LASTS)
+        now = self._world.scheduler.monotonic
+        arrival = self._arrivals.setdefault(image, now + self._world.random.choice(PULL_SECONDS))
+        if arrival > now:
+            return Deferred(f"pulling {image}", 1.0)
+        self.digest(image, always=always)
+        return Applied(image)
+
+    def digest(self, image: str, *, always: bool) -> str:
+        """The digest that a container started from this reference runs."""
+        if always or image not in self._digests:
+            self._digests[image] = self._world.registry.resolve(image)
+        return self._digests[image]

@@ -1,0 +1,147 @@
+"""The workload of the profile `mixed`: one bundle with a random subset of the features in features.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from tests.simulation.features import ACTIONS, TRAITS, Feature
+from tests.simulation.machine import Machine, Process
+from tests.simulation.moving import Movers
+from tests.support.builders import a_job_entry
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+T = TypeVar("T")
+BUNDLE = Ref("bundle", "b0", "default")
+SERVICE = Ref("node-service", "s0")
+ACTION_KINDS = 3
+STARTUP_SECONDS = 4.0
+READY_TIMEOUT_SECONDS = 25
+
+
+class Mix:
+    """Holds the manifests as a user does: an action edits them, and applies them whole."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.movers = Movers(world, world.client.write)
+        self.update: Document = {"readyTimeoutSeconds": READY_TIMEOUT_SECONDS}
+        self.bundle: Document = {"pool": "local", "jobs": [], "update": self.update}
+        self.web = self.add_entry("web", parameters={"version": 0})
+        self.web["requirements"]["requiredHostPorts"] = ["8000+/tcp"]
+        self.updated = [self.web]
+        """The entries that `release` changes."""
+        self.service: Document | None = None
+        self.drains_at_end = False
+        self.traits: set[str] = set()
+        self._version = 0
+        for trait in TRAITS:
+            if trait.fits(self.traits) and world.random.random() < trait.weight:
+                self.traits.add(trait.name)
+                self._use(trait)
+
+    def run(self) -> None:
+        world = self.world
+        self.apply()
+        if self.service is not None:
+            self.apply_service()
+        world.scheduler.sleep(STARTUP_SECONDS)
+        possible = [action for action in ACTIONS if action.fits(self.traits)]
+        actions = world.random.choices(possible, [action.weight for action in possible], k=ACTION_KINDS)
+        actions += world.random.choices(actions, k=world.profile.changes - ACTION_KINDS)
+        for action in actions:
+            self._use(action)
+            world.scheduler.sleep(self.pick(*world.profile.pauses))
+
+    def _use(self, feature: Feature) -> None:
+        self.world.counts[f"with {feature.name}"] += 1
+        feature.apply(self)
+
+    def pick(self, *choices: T) -> T:
+        return self.world.random.choice(choices)
+
+    def pick_process(self) -> tuple[Machine, Process] | None:
+        running = [(node.machine, process) for node in self.world.nodes for process in node.machine.alive()]
+        return self.pick(*running) if running else None
+
+    def next_version(self) -> int:
+        self._version += 1
+        return self._version
+
+    def add_entry(self, name: str, **fields: Any) -> Document:
+        requirements = {"requiredCapacity": self.pick(0.5, 1), "maxRestartsPerHour": 2, "essential": False}
+        disconnect = self.pick(*self.world.profile.disconnect)
+        entry = a_job_entry(name, requirements=requirements, onDisconnect=disconnect, **fields)
+        self.bundle["jobs"].append(entry)
+        return entry
+
+    def release(self, defect: Document | None = None) -> None:
+        """Apply a new version of every entry in `updated`. `defect` are parameters that break `web`."""
+        version = self.next_version()
+        for entry in self.updated:
+            entry["parameters"]["version"] = version
+        self.web["parameters"] = {"version": version, **(defect or {})}
+        self.apply()
+
+    def apply(self) -> None:
+        self.world.client.put(BUNDLE.name, deepcopy(self.bundle))
+
+    def apply_service(self) -> None:
+        document = deepcopy(self.service)
+        assert document is not None
+
+        def put(tx: Tx) -> None:
+            stored = resources.find(tx, SERVICE)
+            if stored is None:
+                resources.create(tx, SERVICE, document)
+            else:
+                resources.replace(tx, stored, document=document)
+
+        self.world.client.write(put)
+
+    def patch_job(self, patch: Callable[[float], Document], where: Callable[[Job], bool] = lambda _job: True) -> None:
+        """Merge `patch(now)` into the spec of a random job."""
+        draw = self.world.random.random()
+
+        def write(tx: Tx) -> None:
+            jobs = [job for job in resources.list_all(tx, "job") if not job.deleting and where(job)]
+            if jobs:
+                job = jobs[int(draw * len(jobs))]
+                resources.replace(tx, job, document=job.document | patch(tx.now))
+
+        self.world.client.write(write)
+
+    def later(self, work: Callable[[], None], seconds: float | None = None) -> None:
+        """Run `work` concurrently with the next actions. The final checks wait for it."""
+        delay = self.pick(1.0, 4.0, 10.0) if seconds is None else seconds
+
+        def run() -> None:
+            self.world.scheduler.sleep(delay)
+            work()
+            self.world.disturb()
+
+        self.world.run_fault("later", run)
+
+    @contextmanager
+    def temporarily(self, document: Document, field: str, value: object) -> Iterator[None]:
+        """Set a field for a few seconds, and then apply the manifest until the correction is acknowledged."""
+        before = deepcopy(document.get(field))
+        document[field] = value
+        yield
+        self.world.scheduler.sleep(self.pick(1.0, 4.0))
+        if before is None:
+            del document[field]
+        else:
+            document[field] = before
+        self.apply()
+        while BUNDLE.name not in self.world.client.acknowledged:
+            self.apply()
