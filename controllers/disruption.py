@@ -87,11 +87,9 @@ class Wait:
 def may_disturb(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
     """`siblings` are the other jobs of the same bundle or node service.
 
-    Co-located jobs move as one: each of them needs a go, and the first permit covers them all.
+    Co-located jobs move as one: each of them needs a go, and none waits for another's permit.
     """
     mates = co_located(job, siblings) if request.cause == "move" else []
-    if any(mate.status.disruption is not None and mate.status.disruption.cause == "move" for mate in mates):
-        return Go(needs_permit=is_serving(job))
     moving = {job.uid, *(mate.uid for mate in mates)}
     others = [sibling for sibling in siblings if sibling.uid not in moving]
     answers = [_judge(member, others, request, budget) for member in (job, *mates)]
@@ -109,6 +107,8 @@ def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) ->
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
         return Go(exempt=True, leaves_none_ready=is_last)
     holders = [other for other in others if other.status.disruption is not None]
+    if job.spec.node_service:  # a node that the service is leaving takes nothing from the others
+        holders = [holder for holder in holders if not holder.deleting]
     other_replica = [holder for holder in holders if holder.spec.role != job.spec.role]
     same_group = [holder for holder in holders if is_same_group(job, holder)]
     if other_replica or len(same_group) >= budget.max_unavailable:
@@ -129,7 +129,8 @@ def is_serving(job: Job) -> bool:
 
 def is_running_to_completion(job: Job) -> bool:
     """Whether the job's work has an end and may have begun."""
-    if not job.spec.runs_to_completion and job.status.schedule is None:
+    is_cron_run = job.spec.by_clock and job.status.schedule is not None
+    if not job.spec.run_to_completion and not is_cron_run:
         return False
     return job.status.phase in ("starting", "running") and job.status.instance_id is not None
 
@@ -172,7 +173,7 @@ def drain_hurries_at(drain: Drain) -> float | None:
     return None if started is None or ends_at is None else ends_at - (ends_at - started) * FINAL_SHARE_OF_DRAIN
 
 
-_ACTIVITY: dict[DisruptionCause, str] = {
+ACTIVITY: dict[DisruptionCause, str] = {
     "update": "being updated",
     "restart": "restarting",
     "reload": "reloading its files",
@@ -192,7 +193,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
         case "RunningToCompletion":
             return f"{name} is running to completion; `rmctl stop {name} --now` ends it"
         case "Busy":
-            return f"{name} is {_ACTIVITY[cause if permit is None else permit.cause]}, and has to be ready again first"
+            return f"{name} is {ACTIVITY[cause if permit is None else permit.cause]}, and has to be ready again first"
         case "LastReady":
             way_out = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
             return f"it is the last ready job, and {name} is not ready; {way_out} does not wait"

@@ -26,3 +26,7 @@ def fix_and_restart(problem: str, owner: str) -> str:
 def give_up_node(node: str) -> str:
     """The command for a node that will not return."""
     return f"`rmctl node lost {node}`"
+
+
+def missing_secret(field: str, secret: str, key: str) -> str:
+    return f"{field}: secret {secret} has no key {key}; set it with `rmctl secret set {secret} {key}`"

@@ -36,6 +36,8 @@ class Seen(NamedTuple):
     target: TargetState = "none"
     paused: bool = False
     """The source has stopped its output and said where."""
+    booting: bool = False
+    """The target's machine is still being launched."""
     late: bool = False
     abort: str = ""
     """Why the move is not wanted any more."""
@@ -49,6 +51,11 @@ def is_down(copy: Job) -> bool:
     ready = conditions.find(copy.status.conditions, "Ready")
     serves = ready is not None and ready.status == "True" and copy.status.phase not in ("dormant", "dropped")
     return not (serves or copy.deleting or copy.status.phase == "completed" or copy.spec.schedule is not None)
+
+
+def has_had_turn(phase: MovePhase) -> bool:
+    """Whether the move has passed the point at which it takes its permit and its slot."""
+    return phase not in ("pending", "placing", "preparing")
 
 
 def is_past_return(strategy: str, phase: str) -> bool:
@@ -85,7 +92,7 @@ def _before_return(strategy: Strategy, phase: MovePhase, seen: Seen) -> tuple[Mo
         return "aborted", seen.abort
     if up:
         return "stoppingSource", ""
-    if phase == "preparing" and strategy != "stopThenStart":
+    if phase == "preparing" and strategy != "stopThenStart" and not seen.booting:
         return "startingTarget", ""
     if strategy == "handover":
         if phase == "startingTarget" and _at_least(seen.target, "runs"):

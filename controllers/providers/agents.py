@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from types import MappingProxyType
 from typing import Any, Protocol
 
+from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.node_loss import gives_up_lost_instance
 from rmctl.controllers.providers.agent_commands import (
     Command,
@@ -355,8 +356,7 @@ class AgentDriver:
         value = self._secrets(project, secret, key) if self._secrets is not None else None
         if value is not None:
             return value
-        problem = f"{field}: secret {secret} has no key {key}; set it with `rmctl secret set {secret} {key}`"
-        return Deferred(problem, SECRET_SECONDS)
+        return Deferred(missing_secret(field, secret, key), SECRET_SECONDS)
 
 
 def _about_effect(effect: EffectRecord, answer: Answer) -> Answer:

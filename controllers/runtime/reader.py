@@ -23,6 +23,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, nodes, resources
+from rmctl.store.auth import secrets
 from rmctl.store.capacity import device_bookings, ledger, move_slots
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
@@ -51,6 +52,9 @@ class SnapshotReader:
         self, *, uid: str | None = None, node: str | None = None, pool: str | None = None
     ) -> Sequence[Allocation]:
         return ledger.list_allocations(self._tx, uid=uid, node=node, pool=pool)
+
+    def has_secret(self, project: str, name: str, key: str) -> bool:
+        return secrets.contains(self._tx, project, name, key)
 
     def claimed_milli(self, pool: str) -> int:
         return ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1]

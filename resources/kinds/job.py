@@ -287,7 +287,7 @@ class Move(Frozen):
     """A job's latest move between nodes."""
 
     migration: str
-    """The name of the migration that requested the move."""
+    """The name of the migration that requested the move. Empty if an update with `overlap` did."""
     number: int
     """The sequence number of the move. Agents ignore messages from an earlier move."""
     strategy: Literal["stopThenStart", "overlap", "handover"]
@@ -312,6 +312,12 @@ class Move(Frozen):
     """Whether the new instance is ready, so that the old one can stop."""
     refused: tuple[str, ...] = ()
     """The migrations that were refused because this move was in progress."""
+    fingerprint: str = ""
+    """For an update with `overlap`, the run fingerprint of the new instance."""
+
+    @property
+    def is_replacement(self) -> bool:
+        return not self.migration
 
     @property
     def phase(self) -> MovePhase:
@@ -353,6 +359,7 @@ DeferralReason = Literal[
     "Reloading",
     "FilesRefused",
     "Replacing",
+    "Moving",
     "ReplacementFailed",
 ]
 
@@ -365,9 +372,19 @@ class Deferral(Frozen):
     reason: DeferralReason
     """What it is waiting for. `Busy`: another job's permit. `LastReady`: another job of its entry to become ready.
     `RunningToCompletion`: the end of the current run. `NoFit`, `NoImage`, `NoSecret`: the new instance could not start.
-    `Pulling`, `Reloading`, `Replacing`: work in progress. `FilesRefused`, `ReplacementFailed`: the change has failed."""
+    `Pulling`, `Reloading`, `Replacing`, `Moving`: work in progress. `FilesRefused`, `ReplacementFailed`: the change has
+    failed."""
     message: str
     """The reason in words, with what would help."""
+
+
+class FailedReplacement(Frozen):
+    """An update with `overlap` whose new instance failed. It is not tried again while the old instance is running."""
+
+    fingerprint: str
+    """The run fingerprint of the spec that failed."""
+    reason: str
+    """How the new instance failed."""
 
 
 class JobStatus(Status):
@@ -458,6 +475,8 @@ class JobStatus(Status):
     """Set while the job is being stopped, moved or reloaded on purpose, until it is ready again or has failed."""
     deferred: Deferral | None = None
     """Set while a change or a move is waiting."""
+    failed_replacement: FailedReplacement | None = None
+    """Set while the old instance keeps running because its replacement has failed."""
     restarted_at: Instant | None = None
     """The `spec.restartedAt` with which the current run began."""
     files_generation: int = 0

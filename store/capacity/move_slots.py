@@ -1,4 +1,4 @@
-"""The jobs that are moving, or wait to move: at most one copy of a bundle at a time, and a limit for each pool."""
+"""The jobs that are moving, or wait to move, within each pool's `maxMoving`."""
 
 from __future__ import annotations
 
@@ -32,14 +32,6 @@ _upsert = prepared(
         set_={name: _put.excluded[name] for name in ("pool", "exempt", "taken")},
     )
 )
-_other_copy = prepared(
-    select(table.c.name).where(
-        table.c.project == bindparam("project"),
-        table.c.bundle == bindparam("bundle"),
-        table.c.role != bindparam("role"),
-        table.c.taken == 1,
-    )
-)
 _moving = prepared(
     select(func.count())
     .select_from(table)
@@ -61,13 +53,10 @@ def wait(tx: Tx, slot: MoveSlot) -> None:
 
 
 def take(tx: Tx, slot: MoveSlot, most: int) -> None:
-    """Take the slot of a job. Raises SlotTaken if the other copy of its bundle moves, or `most` jobs of its pool do."""
+    """Take the slot of a job. Raises SlotTaken if `most` other jobs of its pool are moving."""
     values = _row(slot, taken=True, since=tx.now)
-    if not slot.exempt:
-        if tx.execute(_other_copy, values).first() is not None:
-            raise SlotTaken(slot.job, f"the other copy of {slot.bundle} is moving")
-        if tx.execute(_moving, values).scalar_one() >= most:
-            raise SlotTaken(slot.job, f"{most} jobs of pool {slot.pool} are moving")
+    if not slot.exempt and tx.execute(_moving, values).scalar_one() >= most:
+        raise SlotTaken(slot.job, f"{most} jobs of pool {slot.pool} are moving")
     tx.write(_upsert, values)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling
@@ -18,6 +19,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.migration import Migration, MigrationSpec, MigrationStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
@@ -75,6 +77,11 @@ class Stage:
     effects: dict[str, EffectRecord] = field(default_factory=dict)
     allocations: dict[str, Allocation] = field(default_factory=dict)
     siblings: list[Sibling] = field(default_factory=list)
+    sibling_jobs: list[Job] = field(default_factory=list)
+    budget: Budget = field(default_factory=Budget)
+    owner_restarted_at: float | None = None
+    missing_secret: str | None = None
+    drains: dict[str, Drain] = field(default_factory=dict)
     fleet: FleetView = field(default_factory=FleetView)
     unheard: frozenset[str] = frozenset()
     agents_expected: bool = False
@@ -146,6 +153,11 @@ class Stage:
             effects=dict(self.effects),
             nodes=dict(self.nodes),
             siblings=tuple(self.siblings),
+            sibling_jobs=tuple(self.sibling_jobs),
+            budget=self.budget,
+            owner_restarted_at=self.owner_restarted_at,
+            missing_secret=self.missing_secret,
+            drains=dict(self.drains),
             fleet=self.fleet,
             unheard=self.unheard,
             agents_expected=self.agents_expected,

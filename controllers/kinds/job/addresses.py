@@ -4,36 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.job import instances
+from rmctl.controllers.disruption import Request
+from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
-from rmctl.controllers.kinds.job.stopping import States
 from rmctl.controllers.peers import restarting_peers
-from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job_references import Place, changed_peers, reference_of, shown_peers
 from rmctl.resources.records.event import Event
 
 
-def follow(builder: DecisionBuilder, states: States) -> DecisionBuilder:
-    """Restart an instance that was started with other addresses. It stays on its node, and that counts nowhere.
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Restart an instance that was started with other addresses. It stays on its node, and no restart is counted.
 
-    Without an instance the next one gets the new addresses. A run by the clock ends with the old ones.
+    Without an instance, the next one gets the new addresses.
     """
     spec, status = builder.job.spec, builder.status
-    now = shown_peers(spec.peers)
-    if now == status.peers:
+    current = shown_peers(spec.peers)
+    if current == status.peers or builder.outdated:
         return builder
-    runs = isinstance(states.get(instances.wanted(builder.job.uid, status)), Running | StartSent | StartUnknown)
+    runs = isinstance(builder.wanted_state, Running | StartSent | StartUnknown)
     changed = [spec.peers[key] for key in changed_peers(spec.peers, status.peers)]
     if not runs or not changed:
-        return builder.with_status(peers=now)
-    if spec.by_clock:
-        return builder
-    if not restarting_peers(spec, status.peers):
+        return builder.with_status(peers=current)
+    if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
         event = Event("PeerMoved", f"gets changed files because {_moves(changed)}")
-        return builder.with_status(peers=now).adding(events=(event,))
-    restarted = builder.with_status(peers=now, attempt=status.next_attempt, next_node=status.node)
+        return builder.with_status(peers=current).adding(events=(event,))
+    builder, granted = permits.acquire(builder, Request("addresses"))
+    if not granted:
+        return builder
+    restarted = builder.with_status(peers=current, attempt=status.next_attempt, next_node=status.node)
     return restarted.adding(events=(Event("PeerMoved", f"restarted because {_moves(changed)}"),))
 
 
@@ -70,8 +70,8 @@ def missing(builder: DecisionBuilder) -> str:
     return f"waits for the address of {name}, which does not run"
 
 
-def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> Decision:
+def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
     """Hold the place on the node: other jobs may wait for the address of this one."""
     address = builder.view.node(node).address or None
     ready = condition("Ready", False, "Starting", f"is placed on {node} and {missing(builder)}")
-    return builder.with_status(phase="starting", address=address).build(ready, placed_on=node, cite=cite)
+    return builder.with_status(phase="starting", address=address).report(ready, placed_on=node, cite=cite)

@@ -7,12 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
-from rmctl.controllers.kinds.job.stopping import States
 from rmctl.controllers.kinds.job.view import placement_request
-from rmctl.controllers.runtime.decision import Decision
 from rmctl.placement import FleetView
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import refusal
@@ -21,11 +18,11 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
 
-def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> Decision:
+def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
     """Wait until the machine reports its devices, which wakes the job."""
     machine = builder.view.node(node).machine or "its machine"
     ready = condition("Ready", False, "Provisioning", f"waits for {node}: {machine} is being started")
-    return builder.build(ready, placed_on=node, cite=cite)
+    return builder.report(ready, placed_on=node, cite=cite)
 
 
 def nodes(fleet: FleetView, pool: str) -> Iterator[str]:
@@ -33,11 +30,11 @@ def nodes(fleet: FleetView, pool: str) -> Iterator[str]:
     return (node.name for node in fleet.pool(pool) if node.board is not None and are_planned(node.board.ids))
 
 
-def claim_real_ones(builder: DecisionBuilder, states: States) -> DecisionBuilder:
+def claim_real_ones(builder: DecisionBuilder) -> DecisionBuilder:
     """Place the job again once the machine has reported its devices: mostly there, elsewhere if they are too few."""
-    wanted = instances.wanted(builder.job.uid, builder.status)
+    wanted = builder.wanted
     claim = next((claim for claim in builder.view.allocations if claim.instance == wanted), None)
-    if claim is None or not isinstance(states[wanted], NotStarted):
+    if claim is None or not isinstance(builder.states[wanted], NotStarted):
         return builder
     node, pool = builder.view.fleet.node(claim.node), builder.view.pool
     if not are_planned(booking.device for booking in claim.devices) or node is None or pool is None:

@@ -6,16 +6,15 @@ opens runs at the start of a pass, and `after_end` closes them when an instance 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Literal
 
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import instances, messages
+from rmctl.controllers.kinds.job import messages, permits
 from rmctl.controllers.kinds.job.clock_status import BY_NEXT_RUN, last_handled, open_run
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown
-from rmctl.controllers.kinds.job.recovery import restart_limit, updated
+from rmctl.controllers.kinds.job.instances import may_have_started
+from rmctl.controllers.kinds.job.recovery import restart_limit
 from rmctl.resources import conditions
 from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339
@@ -45,29 +44,27 @@ def due(schedule: Schedule, since: float, now: float, lead: float = 0.0) -> floa
     return coming if coming - lead <= now else None
 
 
-def follow(builder: DecisionBuilder, renewed: JobStatus, states: Mapping[str, InstanceState]) -> DecisionBuilder:
-    """Open the run that is due, and close one that has to make way.
-
-    `renewed` is the status with which a changed spec goes on. A run that is going finishes as it began, so the change
-    waits for the next one; a job without a schedule takes it at once.
-    """
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Open the run that is due, and close one that has to make way."""
     spec, schedule = builder.job.spec, builder.job.spec.schedule
-    goes = _is_going(builder, states)
+    goes = may_have_started(builder.wanted_state)
     if schedule is None or not spec.by_clock:
-        return _without_clock(builder, renewed, goes=goes)
-    changed = renewed.run_generation != builder.status.run_generation
+        return _without_clock(builder, goes=goes)
     if builder.status.schedule is None:
-        builder = _first_seen(builder, renewed, goes=goes and not changed, changed=changed)
-    elif not (goes and changed and open_run(builder.status)):
-        builder = replace(builder, status=renewed)
+        builder = _first_seen(builder, goes=goes)
     builder = _adjusted(builder, schedule)
-    if spec.restarted_at not in (None, _clock(builder).restarted_at):
-        return _requested(builder, renewed)
+    if spec.restarted_at not in (None, _clock(builder).restarted_at) and not builder.outdated:
+        return _requested(builder)
     if builder.status.terminal is not None:
         return builder
     if not spec.active:
         return builder if goes else _closed(builder, "stopped", BY_PERSON)
     return _at_due_time(_without_late_run(builder, schedule, goes=goes), schedule, goes=goes)
+
+
+def close_failed_run(builder: DecisionBuilder) -> DecisionBuilder:
+    """Close the run if an earlier step has ended its instance for good."""
+    return after_end(builder) if builder.status.terminal else builder
 
 
 def after_end(builder: DecisionBuilder) -> DecisionBuilder:
@@ -91,23 +88,25 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     return _closed(replace(builder, events=events), "failed", run.detail)
 
 
-def _without_clock(builder: DecisionBuilder, renewed: JobStatus, *, goes: bool) -> DecisionBuilder:
+def _without_clock(builder: DecisionBuilder, *, goes: bool) -> DecisionBuilder:
     """A job that has lost its schedule runs from now on. A backup that got one is stopped."""
     had_clock = builder.status.schedule is not None
-    if had_clock or renewed is not builder.status:
-        builder = replace(builder, status=updated(renewed, schedule=None))
+    if had_clock:
+        builder = builder.with_status(schedule=None)
     if builder.job.spec.schedule is not None:
-        return _fresh(builder) if goes else builder
+        return _fresh(permits.override(builder, "schedule")) if goes else builder
     return builder.with_status(phase="pending") if had_clock and not goes else builder
 
 
-def _first_seen(builder: DecisionBuilder, renewed: JobStatus, *, goes: bool, changed: bool) -> DecisionBuilder:
+def _first_seen(builder: DecisionBuilder, *, goes: bool) -> DecisionBuilder:
     """The schedule is new. An instance that goes on counts as a run that a person has started."""
     began = builder.status.started_at
     run = Run(time=builder.now if began is None else began, requested=True) if goes else None
-    clock = Clock(since=builder.now, run=run, restarted_at=builder.job.spec.restarted_at)
-    builder = replace(builder, status=updated(renewed, schedule=clock))
-    return builder if goes or changed else _fresh(builder)
+    builder = builder.with_status(
+        schedule=Clock(since=builder.now, run=run, restarted_at=builder.job.spec.restarted_at)
+    )
+    is_new_run = builder.status.run_generation != builder.job.status.run_generation
+    return builder if goes or is_new_run else _fresh(builder)
 
 
 def _adjusted(builder: DecisionBuilder, schedule: Schedule) -> DecisionBuilder:
@@ -121,11 +120,10 @@ def _adjusted(builder: DecisionBuilder, schedule: Schedule) -> DecisionBuilder:
     return _changed(builder, suspended=not active)
 
 
-def _requested(builder: DecisionBuilder, renewed: JobStatus) -> DecisionBuilder:
+def _requested(builder: DecisionBuilder) -> DecisionBuilder:
     """`rmctl restart` starts a run now, and `rmctl stop --now` ends one. The schedule goes on unchanged."""
     spec = builder.job.spec
     builder = _changed(_closed(builder, "stopped", BY_PERSON), restarted_at=spec.restarted_at)
-    builder = replace(builder, status=updated(renewed, schedule=_clock(builder)))
     if not spec.active or spec.restarted_at is None:
         return builder
     return _opened(builder, Run(time=int(spec.restarted_at), requested=True))
@@ -152,7 +150,7 @@ def _at_due_time(builder: DecisionBuilder, schedule: Schedule, *, goes: bool) ->
     if builder.now - time >= schedule.start_within_seconds:
         return builder if run is not None else _closed(_changed(builder, run=Run(time=time)), "missed", NO_SERVER)
     if run is not None and goes:
-        builder = _fresh(_closed(builder, "stopped", BY_NEXT_RUN))
+        builder = _fresh(_closed(permits.override(builder, "schedule"), "stopped", BY_NEXT_RUN))
     elif run is not None:
         failed = run.started_at is not None
         builder = _fresh(_closed(builder, "failed" if failed else "missed", run.detail or _obstacle(builder.job)))
@@ -179,6 +177,7 @@ def _opened(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
         excluded_node=None,
         excluded_reason=None,
         image_digest=None,
+        deferred=None,
     )
 
 
@@ -235,17 +234,6 @@ def _obstacle(job: Job) -> str:
     if unfit is not None and unfit.status == "True":
         return unfit.message
     return ready.message if ready is not None and ready.status != "True" else "it did not start in time"
-
-
-def _is_going(builder: DecisionBuilder, states: Mapping[str, InstanceState]) -> bool:
-    """Whether the wanted instance may be alive. A start that was never tried, as for a machine that boots, is not."""
-    match states.get(instances.wanted(builder.job.uid, builder.status)):
-        case StartSent(record=record):
-            return record.attempts > 0
-        case Running() | StartUnknown():
-            return True
-        case _:
-            return False
 
 
 def _fresh(builder: DecisionBuilder) -> DecisionBuilder:

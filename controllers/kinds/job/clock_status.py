@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import Clock, Job, JobSpec, JobStatus, Run
+from rmctl.resources.kinds.job import Clock, JobSpec, JobStatus, Run
 from rmctl.resources.records.event import Event
 
 AS_IT_SHOULD_BE = ("Scheduled", "Starting", "Running")
@@ -35,39 +32,35 @@ def last_handled(spec: JobSpec, clock: Clock) -> float:
     return clock.since if spec.start_date_time is None else max(clock.since, spec.start_date_time - 1)
 
 
-def resting(builder: DecisionBuilder) -> Decision | None:
+def resting(builder: DecisionBuilder) -> DecisionBuilder | None:
     """The decision for a job with a schedule that has no open run; None if it has one."""
     if not builder.job.spec.by_clock:
         message = "is stopped: only the primary copy runs at the times of the schedule"
-        return builder.with_status(phase="dormant").build(condition("Ready", True, "Dormant", message))
+        return builder.with_status(phase="dormant").report(condition("Ready", True, "Dormant", message))
     clock = builder.status.schedule or Clock(since=builder.now)
     if clock.run is not None:
         return None
     coming = _next_time(builder.job.spec, clock, builder.now)
-    return builder.with_status(phase="scheduled").build(_between_runs(clock, coming), next_pass=coming)
+    return builder.with_status(phase="scheduled").report(_between_runs(clock, coming), next_pass=coming)
 
 
-def report(job: Job, decision: Decision, now: float, lead: float) -> Decision:
-    """Complete the decision of a pass: the start of the run, the next time, and the Ready condition of a run."""
-    status, schedule = decision.status, job.spec.schedule
-    if not isinstance(status, JobStatus) or status.schedule is None or schedule is None or job.deleting:
-        return decision
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    """Add the start of the run, the time of the next one, and the Ready condition of a run."""
+    job, status, schedule, now = builder.job, builder.status, builder.job.spec.schedule, builder.now
+    if status.schedule is None or schedule is None or job.deleting:
+        return builder
     clock, events = _with_start(status.schedule, status)
     coming = None if status.terminal or not job.spec.active else _next_time(job.spec, clock, now)
     clock = clock.model_copy(update={"next_run_time": coming})
     shown = tuple(_of_run(one, status, clock) if one.type == "Ready" else one for one in status.conditions)
     if coming is not None and (overdue := _overdue(clock)) is not None:
         shown = (*(one for one in shown if one.type != overdue.type), overdue)
-    due_at = [] if coming is None else [coming - (lead if clock.run is None else 0.0)]
+    lead = 0.0 if builder.view.pool is None or clock.run is not None else builder.view.pool.spec.lead_seconds
+    due_at = [] if coming is None else [coming - lead]
     if clock.run is not None and clock.run.started_at is None:
         due_at.append(clock.run.time + schedule.start_within_seconds)
-    waits = [decision.requeue_after, *(at - now for at in due_at if at > now)]
-    return replace(
-        decision,
-        status=status.model_copy(update={"schedule": clock, "conditions": shown}),
-        events=(*decision.events, *events),
-        requeue_after=min((wait for wait in waits if wait is not None), default=None),
-    )
+    reported = builder.with_status(schedule=clock, conditions=shown).adding(events=events)
+    return reported.requeue_at(*(at for at in due_at if at > now))
 
 
 def _next_time(spec: JobSpec, clock: Clock, now: float) -> float:

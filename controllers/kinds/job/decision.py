@@ -1,18 +1,28 @@
-"""The decision of one pass over a job, while it is being built."""
+"""The state that the steps of a job's reconcile pass along, and the decision that is built from it."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import messages
-from rmctl.controllers.kinds.job.recovery import HOUR, recent_restarts, restart_limit, updated, without_instance
+from rmctl.controllers.kinds.job import instances, messages
+from rmctl.controllers.kinds.job.instances import InstanceState
+from rmctl.controllers.kinds.job.recovery import (
+    HOUR,
+    after_clock_change,
+    recent_restarts,
+    restart_limit,
+    updated,
+    without_instance,
+)
 from rmctl.controllers.kinds.job.view import JobView
-from rmctl.controllers.runtime.decision import Decision, FreeSlot, Release, Reserve, TakeSlot, Vacant
+from rmctl.controllers.runtime.decision import Decision, Facts, FreeSlot, Release, Reserve, TakeSlot, Vacant
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.kinds.job import Job, JobStatus
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
@@ -23,15 +33,15 @@ from rmctl.store.resource_rows import changed
 
 @dataclass(frozen=True)
 class DecisionBuilder:
-    """Everything that one pass has concluded so far about a job.
-
-    `JobController.decide` makes one and hands it from rule to rule. Each rule returns a changed copy, and the last one
-    calls `build`, which adds the conditions that every job reports.
-    """
+    """Everything that one reconcile has concluded so far about a job. Each step returns a changed copy."""
 
     job: Job
     view: JobView
+    facts: Facts
     now: float
+    """`facts.now`, in the precision with which a status stores instants."""
+    states: Mapping[str, InstanceState]
+    """The state of each instance that has a claim, by its ID."""
     status: JobStatus
     ended_claims: tuple[Allocation, ...] = ()
     """Claims of instances that have ended: kept for the next start, or released."""
@@ -42,6 +52,32 @@ class DecisionBuilder:
     wake: tuple[Ref, ...] = ()
     guards: tuple[Vacant | TakeSlot | FreeSlot, ...] = ()
     machines: tuple[NewMachine, ...] = ()
+    finalizers: tuple[str, ...] | None = None
+    next_pass: float | None = None
+    """When to reconcile again, in unix seconds."""
+    no_place: bool = False
+    cite: Event | None = None
+
+    @classmethod
+    def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
+        now = whole_milliseconds(facts.now)
+        states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
+        status = after_clock_change(job.status, facts.clock_set_at, now)
+        return cls(job, view, facts, now, states, status if status.deferred is None else updated(status, deferred=None))
+
+    @property
+    def wanted(self) -> str:
+        """The ID of the instance that the job should have. Raising the attempt replaces that instance."""
+        return instances.wanted(self.job.uid, self.status)
+
+    @property
+    def wanted_state(self) -> InstanceState | None:
+        return self.states.get(self.wanted)
+
+    @property
+    def wanted_claim(self) -> Allocation | None:
+        wanted = self.wanted
+        return next((claim for claim in self.view.allocations if claim.instance == wanted), None)
 
     @property
     def outdated(self) -> bool:
@@ -58,6 +94,15 @@ class DecisionBuilder:
 
     def with_status(self, **fields: Any) -> DecisionBuilder:
         return changed(self, status=updated(self.status, **fields))
+
+    def deferring(self, cause: DisruptionCause, reason: DeferralReason, message: str) -> DecisionBuilder:
+        """Keep the current instance as it is for now. Every reconcile decides that anew."""
+        return self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
+
+    def requeue_at(self, *times: float | None) -> DecisionBuilder:
+        """Reconcile again no later than the earliest of these times, in unix seconds."""
+        earliest = min((at for at in (self.next_pass, *times) if at is not None), default=None)
+        return self if earliest == self.next_pass else changed(self, next_pass=earliest)
 
     def without_instance(self) -> DecisionBuilder:
         """Clear the status fields that describe a placed instance."""
@@ -84,7 +129,7 @@ class DecisionBuilder:
         released = tuple(Release(claim.id) for claim in self.ended_claims)
         return changed(self, claims=self.claims + released, ended_claims=())
 
-    def build(
+    def report(
         self,
         ready: Condition,
         *,
@@ -95,12 +140,8 @@ class DecisionBuilder:
         no_place: bool = False,
         finalizers: tuple[str, ...] | None = None,
         cite: Event | None = None,
-    ) -> Decision:
-        """`unschedulable` and `stalled` are (reason, message); `next_pass` is in unix seconds.
-
-        A cancelled effect that was never tried is settled by the commit itself. Nothing else would wake the job then,
-        so it is due again at once.
-        """
+    ) -> DecisionBuilder:
+        """Set the conditions. `unschedulable` and `stalled` are (reason, message); `next_pass` is in unix seconds."""
         restarted_at = recent_restarts(self.status, self.now)
         limit = restart_limit(self.job.spec, self.view.pool)
         restarts = self.status.restarts.model_copy(
@@ -116,10 +157,15 @@ class DecisionBuilder:
             conditions=tuple(found for found in conditions if found is not None),
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None
-        due = [next_pass, count_drops_at, self.now if self.cancel else None]
+        reported = changed(self, status=status, finalizers=finalizers, no_place=no_place, cite=cite)
+        return reported.requeue_at(next_pass, count_drops_at)
+
+    def decision(self) -> Decision:
+        """The commit itself settles a cancelled effect that was never tried, and nothing else would enqueue the job."""
+        next_pass = self.now if self.cancel else self.next_pass
         return Decision(
-            status,
-            finalizers=finalizers,
+            self.status,
+            finalizers=self.finalizers,
             claims=self.claims,
             effects=self.effects,
             cancel=self.cancel,
@@ -127,9 +173,9 @@ class DecisionBuilder:
             wake=tuple(dict.fromkeys(self.wake)),
             guards=self.guards,
             machines=self.machines,
-            requeue_after=min((max(at - self.now, 0.0) for at in due if at is not None), default=None),
-            no_place=no_place,
-            cite=cite,
+            requeue_after=None if next_pass is None else max(next_pass - self.now, 0.0),
+            no_place=self.no_place,
+            cite=self.cite,
         )
 
 

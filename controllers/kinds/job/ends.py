@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, recovery
+from rmctl.controllers.kinds.job import recovery
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
 from rmctl.controllers.kinds.job.recovery import End, Recovery
@@ -25,6 +25,9 @@ def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState)
     end = _observed_end(builder, claim.node, state)
     if isinstance(state, Exited):
         builder = builder.with_status(ever_ran=True)
+    container = builder.job.spec.container
+    if (end.exit.cause, end.exit.code) == ("exited", 0) and container is not None and container.keeps_data:
+        builder = builder.with_status(data_node=claim.node)  # a short run may never have been ready
     return _recovered(builder.without_instance(), end)
 
 
@@ -44,17 +47,15 @@ def find_breaking_job(builder: DecisionBuilder) -> Job | None:
     """
     if builder.job.spec.schedule is not None:
         return None
-    neighbours = (DecisionBuilder(job, view, builder.now, job.status) for job, view in builder.view.neighbours)
+    neighbours = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.neighbours)
     return builder.view.failed_essential or next((one.job for one in neighbours if _is_about_to_fail(one)), None)
 
 
 def _is_about_to_fail(builder: DecisionBuilder) -> bool:
-    job, view = builder.job, builder.view
-    wanted = instances.wanted(job.uid, job.status)
-    claim = next((claim for claim in view.allocations if claim.instance == wanted), None)
+    job, view, claim = builder.job, builder.view, builder.wanted_claim
     if claim is None or job.spec.schedule is not None or job.status.migration is not None:
         return False
-    state = instances.state_of(claim, job.spec, view, builder.now)
+    state = builder.states[claim.instance]
     if isinstance(state, ENDED):
         return after_end(builder, claim, state).status.terminal is not None
     return claim.node in view.ending and evict(builder, claim.node).status.terminal is not None

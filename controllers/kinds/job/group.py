@@ -8,13 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from rmctl.controllers.kinds.job import instances
+from rmctl.controllers.disruption import Request, Urgency
+from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running
 from rmctl.controllers.kinds.job.recovery import recent_refusals
-from rmctl.controllers.kinds.job.stopping import States
 from rmctl.controllers.kinds.job.view import Sibling, placement_request
-from rmctl.controllers.runtime.decision import Facts
 from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.event import Event
@@ -28,7 +27,7 @@ class Departure:
     claims: tuple[str, ...] = ()
 
 
-def plan_departure(builder: DecisionBuilder, facts: Facts, policy: PoolPolicy) -> Departure:
+def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     """Nothing to leave unless another node has room for the whole group, and is not known to lack a program of it."""
     view, mates = builder.view, _mates(builder)
     reasons = {node: f"lacks the program of {people(mate.ref.name)}" for mate in mates for node in mate.lacking}
@@ -41,26 +40,27 @@ def plan_departure(builder: DecisionBuilder, facts: Facts, policy: PoolPolicy) -
     if not reasons and not claims:
         return Departure()
     with view.fleet.without((*(claim.id for claim in builder.ended_claims), *claims)) as fleet:
-        excluded = {**facts.excluded, **reasons}
+        excluded = {**builder.facts.excluded, **reasons}
         request = placement_request(builder.job, builder.status, view, fleet, excluded, now=builder.now)
         found = plan(replace(request, second_chance=frozenset()), fleet, policy)
     return Departure(reasons, claims) if found.placed else Departure()
 
 
-def follow(builder: DecisionBuilder, states: States) -> DecisionBuilder:
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
     """Give up the wanted instance if a job that must be on the same node runs elsewhere, since this node lacks its
     program. No restart is counted.
     """
-    state = states.get(instances.wanted(builder.job.uid, builder.status))
-    if builder.job.deleting or builder.status.move is not None or not isinstance(state, Running):
+    state = builder.wanted_state
+    if builder.status.move is not None or not isinstance(state, Running):
         return builder
     node, own = state.row.node, {refusal.node for refusal in recent_refusals(builder.status, builder.now)}
     for mate in _mates(builder):
         if node in mate.lacking and mate.serves and mate.node is not None and mate.node not in own:
             reason = f"leaves {node}, which lacks the program of {people(mate.ref.name)}, and joins it on {mate.node}"
-            return builder.with_status(attempt=builder.status.next_attempt).adding(
-                events=(Event("JobUpdated", reason),)
-            )
+            builder, granted = permits.acquire(builder, Request("restart", Urgency.IMMEDIATE))
+            if granted:
+                builder = builder.with_status(attempt=builder.status.next_attempt)
+                return builder.adding(events=(Event("JobUpdated", reason),))
     return builder
 
 

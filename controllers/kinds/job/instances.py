@@ -121,6 +121,11 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
     return Missing() if _is_missing(start, key, view, now) else StartSent(start)
 
 
+def may_have_started(state: InstanceState | None) -> bool:
+    """Whether the instance may be alive. A start that has never been sent, as to a machine that is booting, is not."""
+    return isinstance(state, Running | StartUnknown) or (isinstance(state, StartSent) and state.record.attempts > 0)
+
+
 def start_of(view: JobView, instance: str) -> EffectRecord | None:
     """The order that created an instance: to start it, or to prepare it."""
     key = read(instance)

@@ -1,17 +1,20 @@
-"""The beginning of a move: its turn, and its place."""
+"""The beginning of a move: its target, and then its turn."""
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job import instances, machine_order, move_steps, move_target
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.kinds.job import ends, machine_order, move_group, move_steps, move_target, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import ENDED, Running
-from rmctl.controllers.kinds.job.stopping import States
-from rmctl.controllers.kinds.job.view import Sibling
+from rmctl.controllers.kinds.job.move_target import MoveTarget
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.decision import Facts, TakeSlot
+from rmctl.controllers.runtime.decision import TakeSlot
+from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
+from rmctl.resources.kinds.job_references import shown_peers
 from rmctl.resources.kinds.migration import Migration
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref
 from rmctl.resources.records.move_slot import MoveSlot
 
 
@@ -24,112 +27,152 @@ def take_up(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
     return builder.with_status(move=move, moves_made=number, migration=migration.name)
 
 
+def begin_replacement(builder: DecisionBuilder) -> DecisionBuilder | None:
+    """Move the job to an instance with its new spec. None if no other node fits."""
+    claim, status = builder.wanted_claim, builder.status
+    assert claim is not None
+    if builder.facts.conflicts:
+        return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
+    target = move_target.find(builder, None, claim.node)
+    if isinstance(target, str):
+        return None
+    move = Move(
+        migration="",
+        number=status.moves_made + 1,
+        strategy="overlap",
+        steps=(move_steps.step_now(builder, "placing"),),
+        source=claim.instance,
+        source_node=claim.node,
+        fingerprint=run_fingerprint(builder.job.spec),
+    )
+    peers = shown_peers(builder.job.spec.peers) | status.peers  # a later change of a new reference must be noticed
+    return _prepare(builder.with_status(move=move, moves_made=move.number, peers=peers), target)
+
+
 def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
     """One move at a time: migrations that came meanwhile are refused, and read that from the job."""
-    move = builder.status.move
-    assert move is not None
+    move = move_steps.current_move(builder)
     others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.over)
     added = tuple(name for name in others if name not in move.refused)
-    if not added:
+    if not added or move.is_replacement:
         return builder
     refs = tuple(Ref("migration", name, builder.job.project) for name in added)
     return move_steps.with_fields(builder, refused=(*move.refused, *added)).adding(wake=refs)
 
 
-def find_place(builder: DecisionBuilder, states: States, facts: Facts) -> DecisionBuilder:
-    """Wait for the turn of this job, then for a place."""
-    move, migration = builder.status.move, move_steps.migration_of(builder)
-    assert move is not None
+def find_place(builder: DecisionBuilder) -> DecisionBuilder:
+    """Claim a target, unless the job could not use it for an unknown time."""
+    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     unwanted = move_steps.why_unwanted(builder)
-    if not unwanted and move.migration in builder.view.abandoned:
-        unwanted = f"the drain of {builder.status.node} is over"
     if unwanted:
         return move_steps.end(builder, "aborted", unwanted)
-    source = instances.wanted(builder.job.uid, builder.status)
-    state = states.get(source)
-    runs = isinstance(state, Running) and state.row.state in ("running", "ready")
-    if not runs:
-        if state is None or isinstance(state, ENDED):
-            return move_steps.end(builder, "aborted", "it does not run, and is placed elsewhere by itself")
+    state = builder.wanted_state
+    if state is None or isinstance(state, ENDED):
+        return move_steps.end(builder, "aborted", "it does not run, and is placed elsewhere by itself")
+    if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return move_steps.with_fields(builder, reason="waits until it has started")
-    assert isinstance(state, Running)
-    assert migration is not None
-    builder = move_steps.with_fields(builder, source=source, source_node=state.row.node)
+    builder = move_steps.with_fields(builder, source=builder.wanted, source_node=state.row.node)
+    answer = permits.ask(builder, request_of(builder))
+    if isinstance(answer, Wait) and _may_last(answer):
+        return _wait_without_target(builder, answer)
     if move.phase == "pending":
-        slot = _slot(builder, state.row.node)
-        most = move_steps.disruption_of(builder).max_moving
-        waits = _waits_for(builder, slot, most, state.row.node)
-        if waits:
-            copy = copy_down(builder, state.row.node)
-            if copy is not None and copy.serves and move_steps.has_waited_for_place(builder):
-                return move_steps.end(builder, "aborted", name_copy(copy))
-            known = any(one.uid == slot.uid for one in builder.view.slots)
-            line = () if known else (TakeSlot(slot),)
-            return move_steps.with_fields(builder, reason=waits).guarded(*line)
-        builder = move_steps.enter(move_steps.with_fields(builder, reason="").guarded(TakeSlot(slot, most)), "placing")
-    found = move_target.find(builder, migration, state.row.node, facts)
-    if isinstance(found, str):
-        if move_steps.is_late(move_steps.current_move(builder), builder.now):
-            return move_steps.end(builder, "aborted", f"no place: {found}")
-        return move_steps.with_fields(builder, reason=f"waits for a place: {found}")
-    builder = builder.adding(claims=(found.claim,), events=(found.event,))
-    if found.machine is not None:
-        builder = machine_order.ordering(builder, found.machine)
-    return move_steps.enter(
-        move_steps.with_fields(
-            builder.with_status(issued=found.instance.attempt),
-            target=str(found.instance),
-            target_node=found.node,
-            gpu_index=found.gpu_index,
-            reservation=found.reservation,
-            reason="",
-        ),
-        "preparing",
+        builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
+    target = move_target.find(builder, migration, state.row.node)
+    if not isinstance(target, str):
+        return _prepare(builder, target)
+    if move_steps.is_late(move_steps.current_move(builder), builder.now):
+        return move_steps.end(builder, "aborted", f"no place: {target}")
+    return move_steps.with_fields(builder, reason=f"waits for a place: {target}")
+
+
+def _may_last(answer: Wait) -> bool:
+    """Whether the move should hold no target meanwhile: the job that it is waiting for may need that capacity."""
+    return answer.reason != "Busy" or answer.job.status.phase == "pending"
+
+
+def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuilder:
+    move, migration, reason = (
+        move_steps.current_move(builder),
+        move_steps.migration_of(builder),
+        explain(answer, "move"),
     )
+    if answer.reason == "RunningToCompletion" and answer.job.uid == builder.job.uid:
+        if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
+            return move_steps.end(builder, "aborted", reason)
+        builder = move_steps.end(builder, "aborted", "it was running to completion, and is evicted instead")
+        evicted = permits.override(builder, "eviction")
+        evicted = ends.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
+        return evicted.with_status(excluded_node=move.source_node, excluded_reason=move_target.LEAVES)
+    coming = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == answer.job.ref)
+    if answer.reason == "LastReady" and not coming and move_steps.has_waited_for_place(builder):
+        return move_steps.end(builder, "aborted", reason)
+    builder = builder if move.phase == "pending" else move_steps.start_over(builder)
+    return move_steps.with_fields(permits.wait(builder, "move", answer), reason=f"is waiting: {reason}")
 
 
-def _slot(builder: DecisionBuilder, node: str) -> MoveSlot:
-    """Jobs that must stay together move together, and count as one."""
+def _prepare(builder: DecisionBuilder, target: MoveTarget) -> DecisionBuilder:
+    builder = builder.adding(claims=(target.claim,), events=(target.event,))
+    if target.machine is not None:
+        builder = machine_order.ordering(builder, target.machine)
+    placed = move_steps.with_fields(
+        builder.with_status(issued=target.instance.attempt),
+        target=str(target.instance),
+        target_node=target.node,
+        gpu_index=target.gpu_index,
+        reservation=target.reservation,
+        reason="",
+    )
+    return move_steps.enter(placed, "preparing")
+
+
+def should_give_up_target(builder: DecisionBuilder) -> bool:
+    """Whether a move that has not had its turn should release its target and start over."""
+    move = move_steps.current_move(builder)
+    if move.phase != "preparing" or move.is_replacement or move_group.have_left(builder, move):
+        return False
+    answer = permits.ask(builder, request_of(builder))
+    return is_drained(builder, move.target_node or "") or (isinstance(answer, Wait) and _may_last(answer))
+
+
+def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
+    """Take the permit and the pool's `maxMoving` slot together, or neither. An update needs no slot."""
+    move, request = move_steps.current_move(builder), request_of(builder)
+    answer = permits.ask(builder, request)
+    if isinstance(answer, Wait):
+        waiting = permits.wait(builder, request.cause, answer)
+        return move_steps.with_fields(waiting, reason=f"is waiting: {explain(answer, request.cause)}"), False
+    if not move.is_replacement:
+        slot, limit = _slot(builder), move_steps.disruption_of(builder).max_moving
+        others = [other for other in builder.view.slots if other.uid != slot.uid]
+        moving = sum(other.taken and not other.exempt and other.pool == slot.pool for other in others)
+        if moving >= limit and not slot.exempt:
+            jobs = f"{counted(moving, 'job')} of pool {slot.pool} {'is' if moving == 1 else 'are'} moving"
+            queued = builder if len(others) < len(builder.view.slots) else builder.guarded(TakeSlot(slot))
+            reason = f"waits for its turn: {jobs}, at most {limit} may at once"
+            return move_steps.with_fields(queued, reason=reason), False
+        builder = builder.guarded(TakeSlot(slot, limit))
+    return move_steps.with_fields(permits.take(builder, request.cause, answer), reason=""), True
+
+
+def request_of(builder: DecisionBuilder) -> Request:
+    """Once a co-located job has left, this one follows: the answer to that job covered them all."""
+    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
+    if move.is_replacement:
+        return Request("update", overlap=True)
+    if move_group.have_left(builder, move):
+        return Request("move", Urgency.OVERRIDE)
+    forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
+    mates = co_located(builder.job, builder.view.sibling_jobs)
+    strategies = {move.strategy}
+    strategies |= {mate.status.move.strategy if mate.status.move else mate.spec.migration_strategy for mate in mates}
+    return Request("move", Urgency.FORCED if forced else Urgency.NORMAL, overlap="stopThenStart" not in strategies)
+
+
+def _slot(builder: DecisionBuilder) -> MoveSlot:
+    """Co-located jobs share one slot."""
     job, spec = builder.job, builder.job.spec
-    together = {sibling.ref for sibling in builder.view.siblings if sibling.mate.spec.role == spec.role}
-    group = {ref for ref in together if ref.name.rsplit(".", 1)[-1] in spec.co_locate_with}
-    grouped = any(slot.taken and slot.job in group for slot in builder.view.slots)
-    exempt = grouped or node in builder.view.urgent
+    mates = {mate.ref for mate in move_group.peers(builder)}
+    grouped = any(slot.taken and slot.job in mates for slot in builder.view.slots)
+    exempt = grouped or move_steps.current_move(builder).source_node in builder.view.urgent
+    exempt = exempt or move_group.have_left(builder, move_steps.current_move(builder))
     return MoveSlot(job.uid, job.ref, spec.bundle, spec.role, spec.pool, exempt)
-
-
-def _waits_for(builder: DecisionBuilder, slot: MoveSlot, most: int, node: str) -> str:
-    """Why it is not the turn of this job."""
-    if slot.exempt:
-        return ""
-    others = [one for one in builder.view.slots if one.taken and one.uid != slot.uid]
-    copy = next((o for o in others if o.bundle == slot.bundle and o.job.project == slot.job.project), None)
-    if copy is not None and copy.role != slot.role:
-        return f"waits for {people(copy.job.name)}, the other copy, which is moving"
-    moving = [one for one in others if one.pool == slot.pool and not one.exempt]
-    if len(moving) >= most:
-        jobs = f"{counted(len(moving), 'job')} of pool {slot.pool}"
-        return f"waits for its turn: {jobs} {'is' if len(moving) == 1 else 'are'} moving, at most {most} may at once"
-    coming = next((s for s in builder.view.siblings if s.mate.spec.role != slot.role and not s.serves), None)
-    down = copy_down(builder, node) or (coming if _is_interrupted(builder, node) else None)
-    return "" if down is None else f"waits for {people(down.ref.name)}, the other copy, which is not ready"
-
-
-def copy_down(builder: DecisionBuilder, node: str) -> Sibling | None:
-    """The same job of the other copy, if it is not ready: nothing would serve while this one is between two nodes."""
-    spec = builder.job.spec
-    if not _is_interrupted(builder, node):
-        return None
-    others = (one for one in builder.view.siblings if one.mate.spec.role != spec.role and one.down)
-    return next((one for one in others if one.mate.spec.job_name == spec.job_name), None)
-
-
-def name_copy(copy: Sibling) -> str:
-    return f"{people(copy.ref.name)}, the other copy, is not ready"
-
-
-def _is_interrupted(builder: DecisionBuilder, node: str) -> bool:
-    """Whether the move interrupts the job, and neither a person nor the loss of its machine forces that."""
-    migration = move_steps.migration_of(builder)
-    forced = node in builder.view.urgent or (migration is not None and migration.spec.force)
-    return move_steps.current_move(builder).strategy == "stopThenStart" and not forced

@@ -8,6 +8,7 @@ from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import ends
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.recovery import updated
+from rmctl.controllers.move_rules import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
@@ -35,20 +36,21 @@ def migration_of(builder: DecisionBuilder) -> Migration | None:
 
 def why_unwanted(builder: DecisionBuilder) -> str:
     """Why the move is not wanted any more."""
-    job, migration = builder.job, migration_of(builder)
+    job, move, migration = builder.job, current_move(builder), migration_of(builder)
     if job.deleting:
         return "the job is being deleted"
-    if migration is None or migration.deleting:
+    if not move.is_replacement and (migration is None or migration.deleting):
         return "the migration was deleted"
-    if migration.spec.abort is not None:
+    if migration is not None and migration.spec.abort is not None:
         return migration.spec.abort.reason
-    if builder.status.node in builder.view.ending:
+    abandoned = move.migration in builder.view.abandoned and not has_had_turn(move.phase)
+    if abandoned or builder.status.node in builder.view.ending:
         return f"the drain of {builder.status.node} is over"
     if not job.spec.active:
         return "the job is stopped, and will not be started again"
     if builder.status.phase in ("completed", "dropped"):
         return f"the job has {'completed' if builder.status.phase == 'completed' else 'been given up'}"
-    if run_fingerprint(job.spec) != builder.status.run_fingerprint:
+    if run_fingerprint(job.spec) != (move.fingerprint or builder.status.run_fingerprint):
         return "the job has a new spec, and starts anew"
     return ""
 
@@ -60,14 +62,29 @@ def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
     changed = replace(builder, status=updated(builder.status, move=move))
     if move.reason == before.reason:
         return changed
-    return changed.adding(wake=(Ref("migration", move.migration, builder.job.project),))
+    return _wake_migration(changed)
 
 
 def enter(builder: DecisionBuilder, phase: MovePhase) -> DecisionBuilder:
     """Begin a phase, and wake the migration, which copies it."""
     steps = (*current_move(builder).steps, step_now(builder, phase))
-    ref = Ref("migration", current_move(builder).migration, builder.job.project)
-    return with_fields(builder, steps=steps).adding(wake=(ref,))
+    return _wake_migration(with_fields(builder, steps=steps))
+
+
+def start_over(builder: DecisionBuilder) -> DecisionBuilder:
+    """Give up the target, which has not been started, and return to the first phase."""
+    steps = (step_now(builder, "pending"),)
+    fields = {"target": None, "target_node": None, "gpu_index": None, "reservation": None, "ready": False}
+    return _wake_migration(with_fields(builder, steps=steps, reason="", **fields))
+
+
+def _wake_migration(builder: DecisionBuilder) -> DecisionBuilder:
+    move = current_move(builder)
+    return (
+        builder
+        if move.is_replacement
+        else builder.adding(wake=(Ref("migration", move.migration, builder.job.project),))
+    )
 
 
 def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuilder:
@@ -86,13 +103,14 @@ def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
     asked = f" ({migration.spec.reason})" if migration is not None and migration.spec.reason else ""
     to = f" from {move.source_node} to {move.target_node}" if move.target_node else ""
     why = f": {reason}" if reason else ""
+    by = "its update" if move.is_replacement else f"migration/{move.migration}"
     match phase:
         case "done":
-            return f"moved{to} by migration/{move.migration}{asked}{why}"
+            return f"moved{to} by {by}{asked}{why}"
         case "lost":
-            return f"lost both instances in its move{to} by migration/{move.migration}{asked}{why}"
+            return f"lost both instances in its move{to} by {by}{asked}{why}"
         case _:
-            return f"was not moved{to} by migration/{move.migration}{asked}{why}"
+            return f"was not moved{to} by {by}{asked}{why}"
 
 
 def step_now(builder: DecisionBuilder, phase: MovePhase) -> MoveStep:

@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.placement import claim_for, gpu_index, placement_event, reservation_of
 from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.messages import missing_pool
-from rmctl.controllers.runtime.decision import Facts, Reserve
+from rmctl.controllers.runtime.decision import Reserve
 from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, place, plan
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.kinds.job import TakenFrom
@@ -36,8 +36,8 @@ class MoveTarget:
     """The machine that has to be started for it."""
 
 
-def find(builder: DecisionBuilder, migration: Migration, source_node: str, facts: Facts) -> MoveTarget | str:
-    """Plan the new instance. A text says why there is no place.
+def find(builder: DecisionBuilder, migration: Migration | None, source_node: str) -> MoveTarget | str:
+    """Plan the new instance. A text says why there is no place. `migration` is None for an update.
 
     The jobs that must stay on one node with this one are planned as if they had left the old node too. A migration of
     one of them alone finds no place.
@@ -45,7 +45,7 @@ def find(builder: DecisionBuilder, migration: Migration, source_node: str, facts
     job, view = builder.job, builder.view
     if view.pool is None:
         return missing_pool(job.spec.pool, "bundle")
-    if facts.conflicts:
+    if builder.facts.conflicts:
         return "other jobs took the capacity while this one was planned"
     stays = move_group.why_it_stays(builder, source_node)
     if stays:
@@ -55,22 +55,19 @@ def find(builder: DecisionBuilder, migration: Migration, source_node: str, facts
     node = view.fleet.node(source_node)
     leaving = [] if node is None else [name for name, claim in node.claims.items() if claim.owner in group]
     with view.fleet.without(leaving) as fleet:
-        lost_races = {**facts.excluded, source_node: LEAVES}
+        lost_races = {**builder.facts.excluded, source_node: LEAVES}
         if placement_requests.asks_of(job.spec):
             lost_races |= dict.fromkeys(awaited_devices.nodes(fleet, job.spec.pool), "its machine has not come yet")
         request = placement_request(job, builder.status, view, fleet, lost_races, now=builder.now)
         if request.pin is not None:
             return f"is bound to {request.pin}"
-        request = replace(
-            request,
-            pin=migration.spec.target_node_id,
-            override_reservation=request.override_reservation or migration.spec.override_reservation,
-            spare="any",
-        )
-        result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+        if migration is not None:
+            overrides = request.override_reservation or migration.spec.override_reservation
+            request = replace(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
+        result = place(request, fleet, policy, seed=builder.facts.seed, first=FIRST_RANKED)
         if not result.placed and request.pin is not None and is_drained(builder, source_node):
             request = replace(request, pin=None)  # to leave the node counts for more than where to
-            result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+            result = place(request, fleet, policy, seed=builder.facts.seed, first=FIRST_RANKED)
         pinned = "" if result.placed else _refusal_of(request, fleet, policy)
     payload = summary(result, policy.ranking).to_dict()
     attempt, answer, machine = builder.status.next_attempt, result.answer, None

@@ -1,4 +1,4 @@
-"""Moves a job to another node for a migration.
+"""Moves a job to another node, for a migration or for an update with `overlap`.
 
 The job's own row records the move, and everything follows from it. `advance` is called at the start of each pass. It
 goes through the phases of `move_rules` as far as the facts allow. Once the source is ordered to stop, the target is the
@@ -11,31 +11,37 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from rmctl.controllers import move_rules
-from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import effects, instances, messages, move_group, move_start, move_steps
+from rmctl.controllers.disruption import Wait, explain
+from rmctl.controllers.kinds.job import effects, instances, messages, move_group, move_start, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NotStarted, Running, StartRefused
-from rmctl.controllers.kinds.job.recovery import updated
-from rmctl.controllers.kinds.job.stopping import States
-from rmctl.controllers.kinds.job.view import JobView
+from rmctl.controllers.kinds.job.instances import (
+    ENDED,
+    Exited,
+    InstanceState,
+    NotStarted,
+    Running,
+    StartRefused,
+    StartSent,
+)
+from rmctl.controllers.kinds.job.recovery import FAILURE, RULES, last_exit_of, rejection_event, updated, with_new_run
 from rmctl.controllers.move_rules import Seen, TargetState
-from rmctl.controllers.runtime.decision import Decision, Facts, FreeSlot
+from rmctl.controllers.runtime.decision import FreeSlot
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.kinds.job import Job, JobStatus, Move
+from rmctl.resources.kinds.job import FailedReplacement, Move, MovePhase
 from rmctl.resources.records.effect import CANCELLED, Effect
 
 TRY_AGAIN_SECONDS = 5.0
-"""How often a move looks for a place again."""
+"""How often a move that has not had its turn checks for a target, and on the one that it has."""
 
 
-def advance(builder: DecisionBuilder, states: States, facts: Facts) -> DecisionBuilder:
+def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin, continue or close the move of a job."""
-    return move_group.wake(_advance(builder, states, facts))
+    return move_group.wake(_advance(builder))
 
 
-def _advance(builder: DecisionBuilder, states: States, facts: Facts) -> DecisionBuilder:
+def _advance(builder: DecisionBuilder) -> DecisionBuilder:
     move = builder.status.move
-    if move is not None and move.over and _is_settled(builder, move, states):
+    if move is not None and move.over and _is_settled(builder, move):
         builder = _close(builder)
         move = None
     if move is None:
@@ -45,11 +51,13 @@ def _advance(builder: DecisionBuilder, states: States, facts: Facts) -> Decision
         builder = move_start.take_up(builder, migration)
     if under_way(builder) is not None:  # after that the next one may begin
         builder = move_start.refuse_others(builder)
+    if move_start.should_give_up_target(builder):
+        builder = move_steps.start_over(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
-        builder = move_start.find_place(builder, states, facts)
+        builder = move_start.find_place(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
         return builder
-    return _go_on(builder, states)
+    return _go_on(builder)
 
 
 def under_way(builder: DecisionBuilder) -> Move | None:
@@ -63,27 +71,27 @@ def is_past_return(builder: DecisionBuilder) -> bool:
     return move is not None and move_rules.is_past_return(move.strategy, move.phase)
 
 
-def is_between(builder: DecisionBuilder, states: States) -> bool:
+def is_between(builder: DecisionBuilder) -> bool:
     """Whether the old instance stops or has ended, and the new one does not serve yet."""
     move = under_way(builder)
     if move is None or not is_past_return(builder):
         return False
-    return move.strategy == "stopThenStart" or _target_state(builder, move, states) == "over"
+    return move.strategy == "stopThenStart" or _target_state(builder, move) == "over"
 
 
-def report(builder: DecisionBuilder, states: States) -> Decision:
+def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
     """The state of a job between its two instances."""
     move = move_steps.current_move(builder)
-    source = states.get(move.source)
+    source = builder.states.get(move.source)
     if move.phase == "stoppingSource":
         words = f"stops on {move.source_node}, then starts on {move.target_node}"
         ready = condition("Ready", False, "Stopping", words)
         if builder.view.node(move.source_node).silent and not isinstance(source, ENDED):
             words = f"has to stop on {move.source_node}, which is silent, before it starts on {move.target_node}"
             ready = condition("Ready", None, "NodeSilent", words)
-        return builder.with_status(phase="stopping").build(ready, placed_on=move.target_node)
+        return builder.with_status(phase="stopping").report(ready, placed_on=move.target_node)
     ready = condition("Ready", False, "Starting", f"starts on {move.target_node}, moved from {move.source_node}")
-    return builder.with_status(phase="starting").build(ready, placed_on=move.target_node)
+    return builder.with_status(phase="starting").report(ready, placed_on=move.target_node)
 
 
 def kept_instances(builder: DecisionBuilder) -> frozenset[str]:
@@ -99,62 +107,90 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     return frozenset({move.source}) if move is not None and late else frozenset()
 
 
-def with_move(job: Job, view: JobView, now: float, decision: Decision) -> Decision:
-    """Report the move in the conditions, and look at it again when its present phase is over.
-
-    A job is not ready while its new spec waits for the end of the move.
-    """
-    status = decision.status
-    if not isinstance(status, JobStatus) or status.move is None or status.move.over:
-        return decision
-    move = status.move
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    """Add the move to the conditions, and reconcile again when its phase times out."""
+    move = builder.status.move
+    if move is None or move.over:  # no migration enqueues the job after an update's move, so that it is closed
+        unclosed = move is not None and move.is_replacement
+        return builder.requeue_at(builder.now + TRY_AGAIN_SECONDS) if unclosed else builder
     to = f" to {move.target_node}" if move.target_node else ""
     waits = f": {move.reason}" if move.reason else ""
-    reason = "Interrupted" if move.source_node in view.interrupted else "Migrating"
-    message = f"moves{to}, phase {move.phase} of migration/{move.migration}{waits}"
-    past = move_rules.is_past_return(move.strategy, move.phase)
-    ending = f"the old instance on {move.source_node} stops" if past else f"moves{to}"
-    outdated = run_fingerprint(job.spec) != status.run_fingerprint
-    found = [_as_moving(one, ending, outdated=outdated) for one in status.conditions]
-    due = now + TRY_AGAIN_SECONDS if move.phase in ("pending", "placing") else move.steps[-1].deadline
-    times = [decision.requeue_after, None if due is None or due <= now else due - now]
-    return replace(
-        decision,
-        status=updated(status, conditions=(*found, condition("Moving", True, reason, message))),
-        requeue_after=min((at for at in times if at is not None), default=None),
+    reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
+    by = "its update" if move.is_replacement else f"migration/{move.migration}"
+    moving = condition("Moving", True, reason, f"moves{to}, phase {move.phase} of {by}{waits}")
+    ending = f"the old instance on {move.source_node} stops" if is_past_return(builder) else f"moves{to}"
+    conditions = [each if builder.outdated else _as_moving(each, ending) for each in builder.status.conditions]
+    deadline = move.steps[-1].deadline
+    return builder.with_status(conditions=(*conditions, moving)).requeue_at(
+        None if move_rules.has_had_turn(move.phase) else builder.now + TRY_AGAIN_SECONDS,
+        deadline if deadline is not None and deadline > builder.now else None,
     )
 
 
-def _as_moving(ready: Condition, words: str, *, outdated: bool) -> Condition:
+def _as_moving(ready: Condition, words: str) -> Condition:
     if (ready.type, ready.status, ready.reason) != ("Ready", "True", "Running"):
         return ready
-    if outdated:
-        return condition("Ready", False, "Stopping", f"{ready.message} with its old spec, and restarts after its move")
     return condition("Ready", True, "Moving", f"{ready.message}, and {words}")
 
 
-def _go_on(builder: DecisionBuilder, states: States) -> DecisionBuilder:
+def _go_on(builder: DecisionBuilder) -> DecisionBuilder:
     """Go through the phases as far as possible, and order what the last one needs."""
     while True:
         move = move_steps.current_move(builder)
-        seen = _seen(builder, move, states)
+        seen = _seen(builder, move)
         phase, reason = move_rules.next_phase(move.strategy, move.phase, seen)
         if phase == move.phase:
-            return _with_orders(builder, move, seen)
-        before_return = not move_rules.is_past_return(move.strategy, move.phase)
-        if before_return and phase in ("cutover", "stoppingSource"):
-            builder = move_steps.with_fields(builder, ready=True)
-            if not move_group.may_enter(builder, phase):
+            return _with_orders(_with_delay(builder, move), move, seen)
+        if not move_rules.is_past_return(move.strategy, move.phase) and phase != "aborted":
+            builder, may_enter = _pass_gates(builder, phase)
+            if not may_enter:
                 return _with_orders(builder, move, seen)
-        if before_return and phase in ("stoppingSource", "done"):
-            builder = _switch(builder, move)
-        if phase in ("aborted", "lost") and seen.target == "over":
-            reason += _how_it_ended(states.get(move.target or ""))
-        builder = (
-            move_steps.end(builder, phase, reason)
-            if phase in ("done", "aborted", "lost")
-            else move_steps.enter(builder, phase)
-        )
+            if phase in ("stoppingSource", "done"):
+                builder = _switch(builder, move)
+        if phase in ("aborted", "lost"):
+            builder = _fail(builder, phase, reason, seen)
+        else:
+            builder = move_steps.end(builder, phase, reason) if phase == "done" else move_steps.enter(builder, phase)
+
+
+def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBuilder, bool]:
+    """Before it is interrupted, a job waits for the jobs that are co-located with it. It takes its turn last."""
+    move = move_steps.current_move(builder)
+    if phase in ("cutover", "stoppingSource"):
+        builder = move_steps.with_fields(builder, ready=True)
+        if not move_group.may_enter(builder, phase):
+            return builder, False
+    if move.phase == "preparing":
+        return move_start.take_turn(builder)
+    if phase == "stoppingSource" and builder.status.disruption is None:  # the old instance became ready meanwhile
+        builder = permits.override(builder, move_start.request_of(builder).cause)
+    return builder, True
+
+
+def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
+    """Say why the target's node has not been sent its order yet, such as a missing secret."""
+    if move.phase not in ("preparing", "startingTarget"):
+        return builder
+    state = builder.states.get(move.target or "")
+    delayed = isinstance(state, StartSent) and state.record.state == "pending"
+    machine = builder.view.node(move.target_node or "").machine
+    error = state.record.error if isinstance(state, StartSent) and delayed and not machine else None
+    return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
+
+
+def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -> DecisionBuilder:
+    """End the move. An update is not tried again if its new instance has itself failed."""
+    move = move_steps.current_move(builder)
+    target = builder.states.get(move.target or "")
+    if seen.target == "over":
+        reason += _how_it_ended(target)
+    refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
+    if isinstance(target, StartRefused) and refused:
+        builder = builder.adding(events=(rejection_event(target.record),))
+    crashed = isinstance(target, Exited) and RULES[last_exit_of(target.row).cause] is FAILURE
+    if move.is_replacement and phase == "aborted" and (refused or crashed or seen.late):
+        builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
+    return move_steps.end(builder, phase, reason)
 
 
 def _how_it_ended(target: InstanceState | None) -> str:
@@ -167,34 +203,37 @@ def _how_it_ended(target: InstanceState | None) -> str:
             return ""
 
 
-def _seen(builder: DecisionBuilder, move: Move, states: States) -> Seen:
-    source = states.get(move.source)
+def _seen(builder: DecisionBuilder, move: Move) -> Seen:
+    source = builder.states.get(move.source)
     pause = builder.view.effects.get(f"pause/{move.number}")
     follows = move_group.have_left(builder, move) and not builder.job.deleting
     return Seen(
         source_over=source is None or isinstance(source, ENDED),
-        target=_target_state(builder, move, states),
+        target=_target_state(builder, move),
         paused=pause is not None and pause.state == "applied",
+        booting=bool(builder.view.node(move.target_node or "").machine) or bool(builder.machines),
         late=move_steps.is_late(move, builder.now),
         abort=_refusal(builder, move) or ("" if follows else _why_not(builder, move)),
     )
 
 
 def _why_not(builder: DecisionBuilder, move: Move) -> str:
-    """Why the job stays where it is."""
-    copy = move_start.copy_down(builder, move.source_node)
-    return (
-        move_steps.why_unwanted(builder)
-        or ("" if copy is None else move_start.name_copy(copy))
-        or move_group.why_it_stays(builder, move.source_node)
-    )
+    """Why the job stays where it is.
+
+    An overlapping move may still interrupt a co-located job, whose peers can have failed since the permit was taken.
+    """
+    reason = move_steps.why_unwanted(builder) or move_group.why_it_stays(builder, move.source_node)
+    if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
+        return reason
+    answer = permits.ask(builder, move_start.request_of(builder))
+    return explain(answer, "move") if isinstance(answer, Wait) else ""
 
 
-def _target_state(builder: DecisionBuilder, move: Move, states: States) -> TargetState:
+def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     if move.target is None:
         return "none"
     key = instances.read(move.target)
-    state = states.get(move.target)
+    state = builder.states.get(move.target)
     begin = builder.view.effects.get(key.begin_key)
     if state is None:
         claimed = any(claim.id == move.target for claim in builder.reserved)
@@ -202,8 +241,8 @@ def _target_state(builder: DecisionBuilder, move: Move, states: States) -> Targe
     refused = begin is not None and begin.state == "rejected" and begin.code != CANCELLED
     if isinstance(state, ENDED) or refused:
         return "over"
-    if isinstance(state, NotStarted):
-        return "ordered" if not move.over else "over"
+    if isinstance(state, NotStarted) and move.over:
+        return "over"
     if not isinstance(state, Running):
         failed = builder.view.node(move.target_node or "").failed_machine
         return "over" if failed else "ordered"
@@ -256,6 +295,7 @@ def _effects(builder: DecisionBuilder, move: Move, wanted: frozenset[move_rules.
                 move.gpu_index,
                 key=_target_key(builder, move),
                 takes_over=move.strategy == "handover",
+                status=with_new_run(job, builder.status) if move.is_replacement else None,
             )
             yield start if "start" in wanted else effects.prepare(start, target)
         if "begin" in wanted:
@@ -275,6 +315,11 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     """From now on the target is the wanted instance."""
     assert move.target is not None
     restarts = builder.status.restarts
+    if move.is_replacement:
+        started = updated(with_new_run(builder.job, builder.status), run_fingerprint=move.fingerprint)
+        builder = replace(builder, status=started)
+    else:
+        builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
     return builder.with_status(
         attempt=instances.read(move.target).attempt,
         instance_id=move.target,
@@ -287,31 +332,31 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         ready_at=None,
         gpu_index=move.gpu_index,
         reservation=move.reservation,
-        restarts=restarts.model_copy(update={"moved": restarts.moved + 1}),
     )
 
 
 def _target_key(builder: DecisionBuilder, move: Move) -> str:
-    return f"{builder.job.spec.role}@{move.migration}"
+    role = builder.job.spec.role
+    return role if move.is_replacement else f"{role}@{move.migration}"
 
 
-def _is_settled(builder: DecisionBuilder, move: Move, states: States) -> bool:
+def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
     """Whether every migration has copied its outcome, and nothing is left to stop or to resume."""
     named = {move.migration, *move.refused}
     if any(one.name in named and not one.status.over for one in builder.view.migrations):
         return False
     if move.phase == "done":
-        target = _target_state(builder, move, states)
-        return _is_over(states, move.source) and target in ("ready", "offers", "applied", "over")
+        target = _target_state(builder, move)
+        return _is_over(builder, move.source) and target in ("ready", "offers", "applied", "over")
     if move.phase == "lost":
         return True
     resume = builder.view.effects.get(f"resume/{move.number}")
     resumed = f"pause/{move.number}" not in builder.view.effects or (resume is not None and resume.final)
-    return resumed and (move.target is None or _is_over(states, move.target))
+    return resumed and (move.target is None or _is_over(builder, move.target))
 
 
-def _is_over(states: States, instance: str) -> bool:
-    return instance not in states or isinstance(states[instance], (*ENDED, NotStarted))
+def _is_over(builder: DecisionBuilder, instance: str) -> bool:
+    return instance not in builder.states or isinstance(builder.states[instance], (*ENDED, NotStarted))
 
 
 def _close(builder: DecisionBuilder) -> DecisionBuilder:

@@ -7,14 +7,11 @@ from dataclasses import replace
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.kinds.job import (
-    addresses,
-    awaited_devices,
-    clock_status,
-    effects,
     group,
     instances,
     machine_order,
     messages,
+    running,
 )
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
@@ -24,7 +21,7 @@ from rmctl.controllers.kinds.job.resting import refused_by_node, rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.runtime.decision import Decision, Facts, Reserve
+from rmctl.controllers.runtime.decision import Reserve
 from rmctl.placement import (
     CONTAINER,
     FleetView,
@@ -42,7 +39,6 @@ from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.placement.result import NO_CAPACITY
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.devices import Booking
-from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
@@ -65,7 +61,7 @@ AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for the first plan of its primary if nothing wakes it."""
 
 
-def reconcile_unplaced(builder: DecisionBuilder, facts: Facts) -> Decision:
+def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
     """Rest, wait for an older instance or another job, or find a place: the first that applies."""
     builder = with_last_exit(builder)
     resting = rest(builder)
@@ -88,7 +84,7 @@ def reconcile_unplaced(builder: DecisionBuilder, facts: Facts) -> Decision:
         return _wait_for_primary(builder)
     if builder.status.data_node is not None and builder.status.data_node not in builder.view.nodes:
         return _wait_for_data(builder)
-    return _place(builder, pool, facts)
+    return _place(builder, pool)
 
 
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
@@ -101,17 +97,15 @@ def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
     return builder.job.spec.on_disconnect == "replace" and not node.given_up and node.terminating_since is None
 
 
-def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation, facts: Facts) -> Decision:
+def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     """Replace the instance on a lost node if there is another place; otherwise keep it, since the node may return.
 
     `without_claim` is the builder as it is once that instance is given up.
     """
-    decision = reconcile_unplaced(without_claim, facts)
-    if not decision.no_place:
-        return decision
-    newly_pending = builder.status.phase != "pending"
-    pending = decision.status
-    assert isinstance(pending, JobStatus)
+    unplaced = reconcile_unplaced(without_claim)
+    if not unplaced.no_place:
+        return unplaced
+    newly_pending, pending = builder.status.phase != "pending", unplaced.status
     waiting = builder.with_status(
         **{
             name: getattr(pending, name)
@@ -120,39 +114,39 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
         instance_id=claim.instance,
         observed_generation=pending.observed_generation,
     )
-    events = tuple(event for event in decision.events if newly_pending or event.type == "PlacementFailed")
-    return replace(decision, status=waiting.status, claims=builder.claims, events=events)
+    events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
+    return replace(unplaced, status=waiting.status, claims=builder.claims, events=events)
 
 
-def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> Decision:
+def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder:
     """Lasts until the bundle sets `placingStopped`, or the essential job recovers after all."""
     message = f"is not placed: the failure of {display_name(breaking)} breaks {builder.job.belongs_to}"
     ready = condition("Ready", False, "Broken", message)
-    return _pending(builder).build(ready, next_pass=builder.now + BROKEN_CHECK_SECONDS)
+    return _pending(builder).report(ready, next_pass=builder.now + BROKEN_CHECK_SECONDS)
 
 
-def _wait_for_pool(builder: DecisionBuilder) -> Decision:
+def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder:
     problem = missing_pool(builder.job.spec.pool, "bundle")
-    return _pending(builder).build(
+    return _pending(builder).report(
         _no_fit(problem), unschedulable=("NoPool", problem), next_pass=builder.now + RETRY_SECONDS
     )
 
 
-def _wait_for_agents(builder: DecisionBuilder) -> Decision:
+def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition(
         "Ready", False, "Starting", "waits for the agents to connect to the server, which has just started"
     )
-    return _pending(builder).build(ready, next_pass=builder.now + AGENTS_SECONDS)
+    return _pending(builder).report(ready, next_pass=builder.now + AGENTS_SECONDS)
 
 
 def _left_reservation(builder: DecisionBuilder) -> bool:
     return any(claim.ends_at is not None and claim.ends_at <= builder.now for claim in builder.ended_claims)
 
 
-def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> Decision:
+def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
     message = "waits for a place: it has left its reservation; jobs already waiting are placed first"
     ready = condition("Ready", False, "Starting", message)
-    return _pending(builder).build(ready, next_pass=builder.now + AFTER_RESERVATION_SECONDS)
+    return _pending(builder).report(ready, next_pass=builder.now + AFTER_RESERVATION_SECONDS)
 
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
@@ -165,28 +159,28 @@ def _primary_goes_first(builder: DecisionBuilder) -> bool:
     return any(other.untried for other in builder.view.siblings if other.mate.spec.role == "primary")
 
 
-def _wait_for_primary(builder: DecisionBuilder) -> Decision:
+def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
     ready = condition("Ready", False, "Starting", "waits for the primary copy to be placed first")
-    return _pending(builder).build(ready, next_pass=builder.now + AFTER_PRIMARY_SECONDS)
+    return _pending(builder).report(ready, next_pass=builder.now + AFTER_PRIMARY_SECONDS)
 
 
-def _place(builder: DecisionBuilder, pool: Pool, facts: Facts) -> Decision:
+def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     """Plan on the fleet view less the capacity that this decision would release."""
-    if facts.conflicts:
-        problem = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
-        return _pending(builder).build(_no_fit(problem), unschedulable=("NoFit", problem), next_pass=builder.now)
+    if builder.facts.conflicts:
+        problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
+        return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_pass=builder.now)
     builder = _without_lost_data(builder)
     view, status = builder.view, builder.status
     policy = view.policy(pool)
-    departure = group.plan_departure(builder, facts, policy)
+    departure = group.plan_departure(builder, policy)
     without = [*(claim.id for claim in builder.ended_claims), *departure.claims]
-    excluded = {**facts.excluded, **departure.nodes}
+    excluded = {**builder.facts.excluded, **departure.nodes}
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
         if status.next_node and request.pin is None:
             with_image = replace(request, pin=status.next_node)
             request = with_image if plan(with_image, fleet, policy).placed else request
-        result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+        result = place(request, fleet, policy, seed=builder.facts.seed, first=FIRST_RANKED)
         unplaced = isinstance(result.answer, Unschedulable)
         more = own_ports(request, fleet) if unplaced else ""
         more += own_reservations(request, fleet, policy) + no_machines(request, fleet, policy) if unplaced else ""
@@ -195,7 +189,7 @@ def _place(builder: DecisionBuilder, pool: Pool, facts: Facts) -> Decision:
         known = (_why_bound(request, fleet, policy) or _lacks_engines(builder, fleet)) if unplaced else ""
     payload = summary(result, policy.ranking).to_dict()
     payload["drawn"] = list(drawn(result, policy.ranking))
-    payload["replay"] = {**_replay_inputs(builder, facts), "without": without, "excluded": excluded}
+    payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
     payload["replay"] |= {} if request.pin is None else {"pin": request.pin}
     if isinstance(result.answer, Placed):
         return _placed(builder, result.answer, request, payload)
@@ -210,11 +204,11 @@ def _place(builder: DecisionBuilder, pool: Pool, facts: Facts) -> Decision:
     )
 
 
-def _wait_for_data(builder: DecisionBuilder) -> Decision:
+def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder:
     """The node with the volumes of the job was deleted: a person decides whether to begin with empty ones."""
     way_out = f"`rmctl restart {messages.display_name(builder.job)}` starts it with empty volumes"
     lost = f"its data was on {builder.status.data_node}, which does not exist any more; {way_out}"
-    return _pending(builder).build(condition("Ready", False, "DataLost", lost), stalled=("DataLost", lost))
+    return _pending(builder).report(condition("Ready", False, "DataLost", lost), stalled=("DataLost", lost))
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
@@ -266,13 +260,13 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
     return answer.placed and not any(rejection.filter in PASSING for rejection in answer.rejections)
 
 
-def _replay_inputs(builder: DecisionBuilder, facts: Facts) -> dict[str, object]:
+def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
     """Everything that `controllers/planning/replay.py` needs, beside the logs, to make this decision again."""
     settings = builder.view.scheduling.to_document()
     return {
-        "seed": facts.seed,
+        "seed": builder.facts.seed,
         "now": builder.now,
-        **facts.seen,
+        **builder.facts.seen,
         **({"scheduling": settings} if settings else {}),
         **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
         **({"soldOut": [one.__dict__ for one in builder.view.sold_out]} if builder.view.sold_out else {}),
@@ -288,7 +282,9 @@ def _remembered(status: JobStatus) -> dict[str, object]:
     return {**known, **({"refusals": refusals} if refusals else {})}
 
 
-def _placed(builder: DecisionBuilder, answer: Placed, request: Request, payload: Mapping[str, object]) -> Decision:
+def _placed(
+    builder: DecisionBuilder, answer: Placed, request: Request, payload: Mapping[str, object]
+) -> DecisionBuilder:
     """Claim the capacity and order the start, in one decision."""
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
@@ -319,18 +315,7 @@ def _placed(builder: DecisionBuilder, answer: Placed, request: Request, payload:
     )
     claim = Reserve(claim_for(builder, answer, str(instance)), request.labels)
     placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_wake(builder))
-    start = clock_status.start_time(job.spec, status)
-    if start is not None and start > builder.now:
-        ready = condition("Ready", False, "Scheduled", f"is placed on {answer.node} and starts at {rfc3339(start)}")
-        return placed.with_status(phase="scheduled").build(ready, placed_on=answer.node, next_pass=start, cite=event)
-    if awaited:
-        return awaited_devices.wait(placed.with_status(phase="starting"), answer.node, cite=event)
-    if addresses.missing(builder):
-        return addresses.wait(placed, answer.node, cite=event)
-    effect = effects.start(job, instance, answer.node, placed.status.devices, placed.status.gpu_index, status=status)
-    ready = condition("Ready", False, "Starting", f"starts on {answer.node}")
-    starting = placed.with_status(phase="starting").adding(effects=(effect,))
-    return starting.build(ready, placed_on=answer.node, cite=event)
+    return running.order_start(placed, answer.node, [atom.id for atom in answer.devices], status, cite=event)
 
 
 def placement_event(answer: Placed, payload: Mapping[str, object]) -> Event:
@@ -378,7 +363,7 @@ def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Alloca
 
 def _not_placed(
     builder: DecisionBuilder, payload: Mapping[str, object], problem: str, code: str, reason: str, *, stuck: bool
-) -> Decision:
+) -> DecisionBuilder:
     """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one.
 
     `code` is that of the event, `reason` that of the condition.
@@ -399,7 +384,7 @@ def _not_placed(
     refusals = recent_refusals(builder.status, builder.now)
     lacking = messages.missing_program(builder.job, refusals) if stuck else ""
     cause = messages.cause_of(refusals)
-    return waiting.build(
+    return waiting.report(
         condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, lacking) if stuck else None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
@@ -33,7 +34,7 @@ class Rule(NamedTuple):
     """The restart counts against the restart limit."""
     backoff: bool = False
     spares_services: bool = False
-    """A job without a schedule restarts even with `onRuntimeFailure: drop`."""
+    """A job that does not run to completion restarts even with `onRuntimeFailure: drop`."""
     severity: Literal["Normal", "Warning"] = "Normal"
 
 
@@ -130,13 +131,7 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float) 
     status = updated(without_instance(status), attempt=status.next_attempt)
     if start.code == CANCELLED:
         return Recovery(status)
-    reason = start.error or start.code or "no reason given"
-    event = Event(
-        "JobRejected",
-        f"{start.target}: {start.code}: {reason}" if start.code else f"{start.target}: {reason}",
-        "Warning",
-        {"node": start.target, "code": start.code or ""},
-    )
+    reason, event = start.error or start.code or "no reason given", rejection_event(start)
     if start.code == INVALID_SPEC:
         recovery = _give_up(job, status, Verdict("InvalidSpec", reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
@@ -158,6 +153,12 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float) 
     return Recovery(status, (event,), start.target)
 
 
+def rejection_event(start: EffectRecord) -> Event:
+    reason = start.error or start.code or "no reason given"
+    message = f"{start.target}: {start.code}: {reason}" if start.code else f"{start.target}: {reason}"
+    return Event("JobRejected", message, "Warning", {"node": start.target, "code": start.code or ""})
+
+
 def _with_refusal(status: JobStatus, latest: Refusal) -> JobStatus:
     """Remember that a node lacks what the job needs."""
     others = [refusal for refusal in recent_refusals(status, latest.at) if refusal.node != latest.node]
@@ -167,7 +168,7 @@ def _with_refusal(status: JobStatus, latest: Refusal) -> JobStatus:
 def _restart_or_give_up(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
     spec, rule = job.spec, RULES[end.exit.cause]
-    spared = rule.spares_services and spec.schedule is None
+    spared = rule.spares_services and not spec.runs_to_completion
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not spared:
         return _give_up(job, status, Verdict("Dropped", f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
@@ -257,6 +258,32 @@ def last_exit_of(row: Instance) -> LastExit:
         attempt=row.attempt,
         reason=row.reason,
         cause=row.cause or legacy_cause(row.reason, row.code),
+    )
+
+
+def with_new_run(job: Job, status: JobStatus) -> JobStatus:
+    """The status once the job's current spec has taken over. Nothing that happened to the old one counts."""
+    return updated(
+        without_failures(job, status),
+        run_fingerprint=run_fingerprint(job.spec),
+        next_start_at=None,
+        excluded_node=None,
+        excluded_reason=None,
+        image_digest=None,
+    )
+
+
+def without_failures(job: Job, status: JobStatus) -> JobStatus:
+    return updated(
+        status,
+        history_generation=job.spec.history_generation,
+        restarts=status.restarts.model_copy(update={"at": (), "last_hour": 0}),
+        consecutive_failures=0,
+        refusals=(),
+        terminal=None,
+        owes_restart=False,
+        failed_replacement=None,
+        phase="pending" if status.terminal else status.phase,
     )
 
 

@@ -5,47 +5,54 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from rmctl.controllers.kinds.job import effects, instances, messages
+from rmctl.controllers.disruption import Request
+from rmctl.controllers.kinds.job import effects, instances, messages, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId, Running
-from rmctl.controllers.kinds.job.stopping import States
-from rmctl.controllers.kinds.job.switching import Keep
-from rmctl.resources.canonical_json import Document
+from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.event import Event
 
-REFUSED = "FilesRefused"
-WRITING = "Reloading"
 NOTHING: Document = {}
-NOW = "the new ones are being written"
+FILLED = ""
+"""In `contents`, the key of the values for references."""
+WRITING = "the new ones are being written"
+SETTLE_SECONDS = 2.0
+"""A job has survived a reload if it is still ready this long after the signal."""
+REPORT_SECONDS = 1.0
+"""The time that an agent gets to report a failed probe."""
 
 
-def advance(builder: DecisionBuilder, states: States) -> tuple[DecisionBuilder, Keep | None]:
-    """Order the changed files of a ready instance to be written. Returns why it still has its old ones, if it does.
+def advance(builder: DecisionBuilder) -> DecisionBuilder:
+    """Write the changed files of a ready instance, and signal it.
 
-    One write is under way at a time, so that an older text never replaces a newer one.
+    One write is in progress at a time, so that an older text never replaces a newer one. New addresses in otherwise
+    unchanged files need no permit, because jobs that list each other would wait for each other.
     """
-    job, spec = builder.job, builder.job.spec
-    wanted = instances.wanted(job.uid, builder.status)
-    state = states.get(wanted)
-    if spec.reload_signal is None or spec.by_clock or builder.outdated or not spec.active:
-        return builder, None
+    job, spec, state, deferred = builder.job, builder.job.spec, builder.wanted_state, builder.status.deferred
+    if spec.reload_signal is None or not spec.active or (deferred is not None and deferred.cause != "move"):
+        return builder
     if not isinstance(state, Running) or state.row.state != "ready":
-        return builder, None
-    instance, files = instances.read(wanted), contents(spec.files, effects.filled_values(spec))
+        return builder
+    instance, files = instances.read(builder.wanted), contents(spec.files, effects.filled_values(spec))
     writes = _writes(builder, instance)
     latest = writes[0] if writes else None
     if latest is not None and _is_about(latest, job, files):
         return _follow(builder, latest)
     if latest is not None and not latest.final:
-        left = () if latest.cancelled else (latest.key,)
-        return replace(builder, cancel=builder.cancel + left), _keep("an earlier change is being written")
-    if _present(builder, instance, writes) == files:
-        return builder, None
+        waiting = builder.deferring("reload", "Reloading", "an earlier change is being written")
+        return replace(waiting, cancel=builder.cancel + (() if latest.cancelled else (latest.key,)))
+    sent, certain = _last_sent(builder, instance, writes)
+    if certain and sent == files:
+        return builder
+    if without(sent, FILLED) != without(files, FILLED) or spec.runs_to_completion:
+        builder, granted = permits.acquire(builder, Request("reload"))
+        if not granted:
+            return builder
     write = effects.write_files(job, instance, state.row.node)
-    return builder.adding(effects=(write,)), _keep(NOW)
+    return builder.adding(effects=(write,)).deferring("reload", "Reloading", WRITING)
 
 
 def _is_about(write: EffectRecord, job: Job, files: Document) -> bool:
@@ -53,26 +60,33 @@ def _is_about(write: EffectRecord, job: Job, files: Document) -> bool:
     return write.generation == job.generation or (write.code != CANCELLED and _files_in(write) == files)
 
 
-def _follow(builder: DecisionBuilder, write: EffectRecord) -> tuple[DecisionBuilder, Keep | None]:
-    """Report how far the write of the present files is."""
+def _follow(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
+    """Report the progress of the write, and hold the permit until the job has survived its signal."""
     if write.state == "rejected":
         way_out = f"Correct that; `rmctl restart {messages.display_name(builder.job)}` starts with the new ones"
-        return builder, Keep(REFUSED, f"{write.error}. {way_out}", part="files")
+        return builder.deferring("reload", "FilesRefused", f"{write.error}. {way_out}")
     if write.state != "applied":
-        return builder, _keep(write.error or NOW)
-    if write.generation <= builder.status.files_generation:
-        return builder, None
-    event = Event("FilesWritten", f"has its changed files, and got SIG{write.request['signal']} on {write.target}")
-    return builder.with_status(files_generation=write.generation).adding(events=(event,)), None
+        return builder.deferring("reload", "Reloading", write.error or WRITING)
+    signal = f"SIG{write.request['signal']}"
+    if write.generation > builder.status.files_generation:
+        event = Event("FilesWritten", f"has its changed files, and got {signal} on {write.target}")
+        builder = builder.with_status(files_generation=write.generation).adding(events=(event,))
+    permit = builder.status.disruption
+    settles_at = (write.completed_at or write.created_at) + _settle_seconds(builder.job.spec)
+    if permit is None or permit.cause != "reload" or builder.now >= settles_at:
+        return builder
+    return builder.deferring("reload", "Reloading", f"it has to stay ready after {signal}").requeue_at(settles_at)
 
 
-def _keep(message: str) -> Keep:
-    return Keep(WRITING, message, part="files")
+def _settle_seconds(spec: JobSpec) -> float:
+    """Long enough for the readiness probe to notice a failure."""
+    probe = spec.readiness
+    return max(SETTLE_SECONDS, 0.0 if probe is None else probe.period_seconds * probe.failures + REPORT_SECONDS)
 
 
 def contents(files: Mapping[str, JobFile], filled: Document = NOTHING) -> Document:
     """Equal for two jobs whose files have the same content. `filled` are the values for references in them."""
-    return {path: file.content for path, file in files.items()} | ({"": filled} if filled else {})
+    return {path: file.content for path, file in files.items()} | ({FILLED: filled} if filled else {})
 
 
 def changed_files(old: JobSpec, new: JobSpec) -> tuple[str, ...]:
@@ -95,12 +109,10 @@ def _writes(builder: DecisionBuilder, instance: InstanceId) -> list[EffectRecord
     return sorted(found, key=lambda one: one.generation, reverse=True)
 
 
-def _present(builder: DecisionBuilder, instance: InstanceId, writes: Iterable[EffectRecord]) -> Document | None:
-    """The files that the instance has. None if that is not certain, since a write may have failed halfway."""
+def _last_sent(builder: DecisionBuilder, instance: InstanceId, writes: Iterable[EffectRecord]) -> tuple[Document, bool]:
+    """The files that were last sent to the instance, and whether it certainly has them: a write may fail halfway."""
     for write in writes:
-        if write.state == "applied":
-            return _files_in(write)
-        if write.attempts:
-            return None
+        if write.state == "applied" or write.attempts:
+            return _files_in(write), write.state == "applied"
     start = instances.start_of(builder.view, str(instance))
-    return None if start is None else _files_in(start)
+    return (NOTHING, False) if start is None else (_files_in(start), True)

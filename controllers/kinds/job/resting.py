@@ -5,13 +5,13 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job import clock_status, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.messages import dormant, fix_and_restart
-from rmctl.controllers.runtime.decision import Decision, Release
+from rmctl.controllers.runtime.decision import Release
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Verdict
 
 
-def rest(builder: DecisionBuilder) -> Decision | None:
+def rest(builder: DecisionBuilder) -> DecisionBuilder | None:
     """The decision for a job that is not to be placed now; None if it needs a node."""
     resting = builder.releasing_claims().without_instance().with_status(waiting_since=None)
     spec, status = builder.job.spec, builder.status
@@ -36,37 +36,37 @@ def rest(builder: DecisionBuilder) -> Decision | None:
     return None
 
 
-def _dropped(builder: DecisionBuilder, verdict: Verdict) -> Decision:
+def _dropped(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     reason, message = verdict
     ready = condition("Ready", False, "Dropped", f"is given up: {message}")
     stalled = (reason, fix_and_restart(message, builder.job.belongs_to))
-    return builder.with_status(phase="dropped").build(ready, stalled=stalled)
+    return builder.with_status(phase="dropped").report(ready, stalled=stalled)
 
 
-def _completed(builder: DecisionBuilder) -> Decision:
+def _completed(builder: DecisionBuilder) -> DecisionBuilder:
     last = builder.status.last_exit
     message = f"completed: {'exit 0' if last is None else messages.last_exit(last)}"
-    return builder.with_status(phase="completed").build(condition("Ready", True, "Completed", message))
+    return builder.with_status(phase="completed").report(condition("Ready", True, "Completed", message))
 
 
-def _dormant(builder: DecisionBuilder) -> Decision:
+def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
     builder = builder.with_status(phase="dormant", next_start_at=None, owes_restart=False)
-    return builder.build(condition("Ready", True, "Dormant", dormant(messages.display_name(builder.job))))
+    return builder.report(condition("Ready", True, "Dormant", dormant(messages.display_name(builder.job))))
 
 
-def _bundle_broken(builder: DecisionBuilder) -> Decision:
+def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
     bundle = builder.job.belongs_to
     message = f"is not placed: {bundle} is broken. `rmctl why {bundle}` names the cause"
     pending = builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
-    return pending.build(condition("Ready", False, "Broken", message))
+    return pending.report(condition("Ready", False, "Broken", message))
 
 
-def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> Decision:
+def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> DecisionBuilder:
     ready = condition("Ready", False, "Scheduled", f"is scheduled to start at {rfc3339(start)}")
-    return builder.with_status(phase="scheduled").build(ready, next_pass=start - lead_seconds)
+    return builder.with_status(phase="scheduled").report(ready, next_pass=start - lead_seconds)
 
 
-def _back_off(builder: DecisionBuilder, start: float) -> Decision:
+def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     """Keep the last instance's claim for the next start, unless its node is silent, is drained or refused the start."""
     refused = refused_by_node(builder)
     left = {c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_drained(builder, c.node)}
@@ -78,7 +78,7 @@ def _back_off(builder: DecisionBuilder, start: float) -> Decision:
     reason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     ready = condition("Ready", False, reason, messages.waiting_for_start(builder.job, builder.status))
     placed_on = None if node is None else f"{node}, capacity kept for the next start"
-    return waiting.with_status(phase="backoff", node=node, waiting_since=None).build(
+    return waiting.with_status(phase="backoff", node=node, waiting_since=None).report(
         ready, placed_on=placed_on, next_pass=start
     )
 

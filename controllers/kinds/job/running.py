@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rmctl.controllers.kinds.job import addresses, awaited_devices, clock_status, effects, group, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, silent_condition, wait_for_stop
-from rmctl.controllers.runtime.decision import Decision, Release
+from rmctl.controllers.runtime.decision import Release
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, whole_milliseconds
-from rmctl.resources.kinds.job import Job, TakenFrom
+from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
@@ -22,7 +24,7 @@ UNKNOWN_SECONDS = 60.0
 """A start whose outcome stays unknown for this long, although its node answers, needs a person."""
 
 
-def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> Decision:
+def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:
     """`state` is NotStarted, StartSent, StartUnknown or Running."""
     known = builder.status.instance_key if builder.status.instance_id == claim.instance else None
     builder = builder.with_status(
@@ -36,6 +38,7 @@ def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: Instan
     )
     if _machine_has_come(builder, claim.node):
         builder = builder.with_status(restarts=builder.status.restarts.model_copy(update={"at": ()}))
+    builder = builder.requeue_at(claim.ends_at)
     match state:
         case Running(row=row):
             return _report_instance(builder, claim, row)
@@ -67,63 +70,67 @@ def _reservation(builder: DecisionBuilder, claim: Allocation) -> TakenFrom | Non
     return known if known.until == claim.ends_at else known.model_copy(update={"until": claim.ends_at})
 
 
-def _start(builder: DecisionBuilder, claim: Allocation) -> Decision:
+def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
     """Order the start at its time, unless the job has been stopped since its capacity was claimed."""
     spec, node = builder.job.spec, claim.node
     if not spec.active or spec.placing_stopped or is_drained(builder, node):
         cause = "is not needed any more" if not is_drained(builder, node) else f"{node} is being drained"
         released = builder.adding(claims=(Release(claim.id),))
-        return released.build(_starting(f"{cause}: releases its place on {node}"), next_pass=builder.now)
+        return released.report(_starting(f"{cause}: releases its place on {node}"), next_pass=builder.now)
     older = blocking_instances(builder)
     if older:
         return wait_for_stop(builder, older)
-    start = clock_status.start_time(spec, builder.status)
+    return order_start(builder, node, [booking.device for booking in claim.devices], builder.status)
+
+
+def order_start(
+    builder: DecisionBuilder, node: str, devices: Sequence[str], planned: JobStatus, *, cite: Event | None = None
+) -> DecisionBuilder:
+    """Start the wanted instance on the node where it has its claim, once its time, devices and addresses have come.
+
+    `planned` is the status with which the job was placed.
+    """
+    start = clock_status.start_time(builder.job.spec, builder.status)
     if start is not None and start > builder.now:
         ready = condition("Ready", False, "Scheduled", f"is placed on {node} and starts at {rfc3339(start)}")
-        return builder.with_status(phase="scheduled").build(ready, placed_on=node, next_pass=start)
-    devices = tuple(booking.device for booking in claim.devices)
+        return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_pass=start, cite=cite)
+    builder = builder.with_status(phase="starting")
     if are_planned(devices):
-        return awaited_devices.wait(builder.with_status(phase="starting"), node)
+        return awaited_devices.wait(builder, node, cite=cite)
     if addresses.missing(builder):
-        return addresses.wait(builder, node)
-    effect = effects.start(
-        builder.job,
-        instances.read(claim.instance),
-        node,
-        devices,
-        builder.status.gpu_index,
-        status=builder.status,
-    )
-    ready = silent_condition(builder, claim.instance, node, "starts on") or _starting(f"starts on {node}")
-    return builder.with_status(phase="starting").adding(effects=(effect,)).build(ready, placed_on=node)
+        return addresses.wait(builder, node, cite=cite)
+    instance = instances.read(builder.wanted)
+    effect = effects.start(builder.job, instance, node, tuple(devices), builder.status.gpu_index, status=planned)
+    silent = silent_condition(builder, builder.wanted, node, "starts on") if node in builder.view.nodes else None
+    return builder.adding(effects=(effect,)).report(silent or _starting(f"starts on {node}"), placed_on=node, cite=cite)
 
 
-def _wait_for_start(builder: DecisionBuilder, claim: Allocation, start: EffectRecord) -> Decision:
+def _wait_for_start(builder: DecisionBuilder, claim: Allocation, start: EffectRecord) -> DecisionBuilder:
     machine = builder.view.node(claim.node).machine
     if machine:
         booting = condition("Ready", False, "Provisioning", f"waits for {claim.node}: {machine} is being started")
-        return builder.with_status(phase="starting").build(booting, placed_on=claim.node)
+        return builder.with_status(phase="starting").report(booting, placed_on=claim.node)
     delay = f": {start.error}" if start.error and start.state == "pending" else ""
     ready = silent_condition(builder, claim.instance, claim.node, "starts on")
-    return builder.with_status(phase="starting").build(
+    return builder.with_status(phase="starting").report(
         ready or _starting(f"starts on {claim.node}{delay}"),
         placed_on=claim.node,
         next_pass=next_start_check(start, builder.now),
     )
 
 
-def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: EffectRecord) -> Decision:
+def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: EffectRecord) -> DecisionBuilder:
     builder = builder.with_status(phase="starting")
     silent = silent_condition(builder, claim.instance, claim.node, "starts on")
     if silent is not None:
-        return builder.build(silent, placed_on=claim.node)
+        return builder.report(silent, placed_on=claim.node)
     error = f": {start.error}" if start.error else ""
     message = f"may have started on {claim.node}: the outcome of effect {start.key} is unknown{error}"
     command = f"rmctl effects resolve {builder.job.uid}:{start.key} --reason WHY"
     way_out = f"run `{command}` with `--adopt {claim.instance}` if it started, with `--absent` if not"
     needs_person_at = (start.started_at or start.created_at) + UNKNOWN_SECONDS
     stuck = builder.now >= needs_person_at
-    return builder.build(
+    return builder.report(
         condition("Ready", False, "EffectUnknown", message),
         placed_on=claim.node,
         stalled=("EffectUnknown", f"{message}. Check {claim.node}, then {way_out}") if stuck else None,
@@ -131,7 +138,7 @@ def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: Effect
     )
 
 
-def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance) -> Decision:
+def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance) -> DecisionBuilder:
     node = builder.view.node(claim.node)
     node_view = builder.view.fleet.node(claim.node)
     runs = row.state in ("running", "ready")
@@ -159,7 +166,7 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         event = Event("JobUpdated", _became_ready(row))
         builder = builder.adding(events=(event,), wake=group.jobs_to_follow(builder, claim.node))
     silent = silent_condition(builder, claim.instance, claim.node, "runs on" if runs else "starts on")
-    return builder.build(silent or _ready(builder.job, row, claim.node), placed_on=claim.node)
+    return builder.report(silent or _ready(builder.job, row, claim.node), placed_on=claim.node)
 
 
 def _ready(job: Job, row: Instance, node: str) -> Condition:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
@@ -10,7 +10,6 @@ from rmctl.controllers.kinds.job import effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
-    InstanceState,
     NodeLost,
     NotStarted,
     Running,
@@ -26,15 +25,13 @@ from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
-from rmctl.controllers.runtime.decision import Decision, Release
+from rmctl.controllers.runtime.decision import Release
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
 from rmctl.store.resource_rows import changed
 
-States = Mapping[str, InstanceState]
-"""The state of each claimed instance, by its id."""
 DISCONNECTED_CHECK_SECONDS = 30.0
 """How often a job checks an instance without a claim on a disconnected node: changes of that node do not wake it."""
 EVICTION_CHECK_SECONDS = 1.0
@@ -49,9 +46,7 @@ class LiveInstance(NamedTuple):
     node: str
 
 
-def request_stops(
-    builder: DecisionBuilder, states: States, keep: frozenset[str], kill: frozenset[str] = frozenset()
-) -> DecisionBuilder:
+def request_stops(builder: DecisionBuilder, keep: frozenset[str], kill: frozenset[str]) -> DecisionBuilder:
     """Stop every instance but those to `keep`, and cancel the starts that no agent may have seen.
 
     Instances in `kill` were ordered to stop before, and get no more time.
@@ -60,7 +55,7 @@ def request_stops(
     stops: list[Effect] = []
     cancel: list[str] = []
     for claim in view.allocations:
-        state = states[claim.instance]
+        state = builder.states[claim.instance]
         start = start_of(view, claim.instance)
         open_start = start is not None and not (start.final or start.cancelled)
         if start is not None and open_start and (isinstance(state, NodeLost) or claim.instance not in keep):
@@ -71,7 +66,7 @@ def request_stops(
     for row in unwanted_instances(view):
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
-    cancel += _stops_on_lost_nodes(builder, states)
+    cancel += _stops_on_lost_nodes(builder)
     return changed(builder, effects=builder.effects + tuple(stops), cancel=builder.cancel + tuple(cancel))
 
 
@@ -89,10 +84,10 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
     yield effects.stop(builder.job, key, node, again=len(refused))
 
 
-def _stops_on_lost_nodes(builder: DecisionBuilder, states: States) -> list[str]:
+def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
     """Keys of stops that no agent will answer, and for which a deletion would wait."""
     view = builder.view
-    lost = {instance for instance, state in states.items() if isinstance(state, NodeLost)}
+    lost = {instance for instance, state in builder.states.items() if isinstance(state, NodeLost)}
     lost |= {row.id for row in unwanted_instances(view) if _is_given_up(builder, row)}
     stops = [record for record in view.effects.values() if record.kind == effects.STOP]
     return [r.key for r in stops if r.request["instance"] in lost and not (r.final or r.cancelled)]
@@ -104,12 +99,12 @@ def unwanted_instances(view: JobView) -> list[Instance]:
     return [row for row in view.instances if row.alive and row.id not in claimed]
 
 
-def live_claims(view: JobView, states: States) -> list[LiveInstance]:
+def live_claims(builder: DecisionBuilder) -> list[LiveInstance]:
     """Instances that hold capacity and may be alive."""
     return [
         LiveInstance(claim.instance, claim.node)
-        for claim in view.allocations
-        if not isinstance(states[claim.instance], (*ENDED, NotStarted))
+        for claim in builder.view.allocations
+        if not isinstance(builder.states[claim.instance], (*ENDED, NotStarted))
     ]
 
 
@@ -127,7 +122,7 @@ def blocking_instances(builder: DecisionBuilder) -> list[LiveInstance]:
     return [live for live in older if may_be_alive(view.node(live.node), start_of(view, live.instance))]
 
 
-def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance], states: States | None = None) -> Decision:
+def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
     """Report the first of the older instances that are stopping. The next one starts once all have ended."""
     instance, node = live[0]
     builder = builder.releasing_claims().with_status(phase="stopping", node=node, instance_id=instance)
@@ -136,14 +131,14 @@ def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance], states
     else:
         then = ", then restarts" if builder.job.spec.active else ""
         ready = condition("Ready", False, "Stopping", f"stops on {node}{then}")
-    return builder.build(ready, placed_on=node, next_pass=_next_check(builder, live, states or {}))
+    return builder.report(ready, placed_on=node, next_pass=_next_check(builder, live))
 
 
-def delete(builder: DecisionBuilder, states: States) -> Decision:
+def delete(builder: DecisionBuilder) -> DecisionBuilder:
     """Stop every instance, wait until all have ended, release their capacity, then remove the finalizer."""
     view = builder.view
-    ended = tuple(c for c in view.allocations if isinstance(states[c.instance], (*ENDED, NotStarted)))
-    holders = live_claims(view, states)
+    ended = tuple(c for c in view.allocations if isinstance(builder.states[c.instance], (*ENDED, NotStarted)))
+    holders = live_claims(builder)
     left = [LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_given_up(builder, row)]
     live = holders + left
     builder = changed(builder, ended_claims=ended).releasing_claims()
@@ -152,18 +147,18 @@ def delete(builder: DecisionBuilder, states: States) -> Decision:
     node = live[0].node
     cause = _silent_node(builder, live[0]) if view.node(node).silent else ""
     ready = condition("Ready", False, "Deleting", f"is being deleted: stops on {node}{cause}")
-    return builder.with_status(phase="stopping", node=node, next_start_at=None).build(
-        ready, placed_on=holders[0].node if holders else None, next_pass=_next_check(builder, live, states)
+    return builder.with_status(phase="stopping", node=node, next_start_at=None).report(
+        ready, placed_on=holders[0].node if holders else None, next_pass=_next_check(builder, live)
     )
 
 
-def _deleted(builder: DecisionBuilder) -> Decision:
+def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     finalizers = builder.job.finalizers
     builder = builder.without_instance().with_status(phase="stopping", next_start_at=None)
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
     remaining = tuple(name for name in finalizers if name != INSTANCE_FINALIZER)
-    return builder.build(condition("Ready", False, "Deleting", "is being deleted"), finalizers=remaining)
+    return builder.report(condition("Ready", False, "Deleting", "is being deleted"), finalizers=remaining)
 
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:
@@ -200,14 +195,14 @@ def _is_given_up(builder: DecisionBuilder, row: Instance) -> bool:
     return is_given_up(view.node(row.node), builder.job.spec, start_of(view, row.id))
 
 
-def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance], states: States) -> float | None:
+def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float | None:
     """When to repeat a refused stop, or to count an unreported start as missing; in unix seconds."""
     view = builder.view
     due: list[float | None] = []
     released = {claim.allocation_id for claim in builder.claims if isinstance(claim, Release)}
     claimed = {claim.instance for claim in view.allocations if claim.id not in released}
     for instance, node in live:
-        state = states.get(instance)
+        state = builder.states.get(instance)
         if instance not in claimed and not view.node(node).connected:
             due.append(builder.now + DISCONNECTED_CHECK_SECONDS)
         if node in view.ending:

@@ -6,21 +6,24 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.recovery import last_exit_of, recent_refusals
-from rmctl.controllers.move_rules import COMING, is_down
+from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.filters import DRAINING
 from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, JobStatus, Move
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
@@ -30,8 +33,11 @@ from rmctl.resources.records.machine import SoldOut
 from rmctl.resources.records.move_slot import MoveSlot
 
 START = "StartJob"
+DEFAULT_BUDGET = Budget()
 RECONNECT_SECONDS = 10.0
 """Agents that run connect to a new server within this time."""
+COMING = frozenset({"starting", "running", "stopping", "backoff"})
+"""Phases of a job that is probably ready soon."""
 REFUSED_RETRY_SECONDS = 300.0
 """A node without the job's program is tried again after this long, if no other node has a place."""
 
@@ -73,8 +79,6 @@ class Sibling:
     """It is pending and may be placed."""
     serves: bool = True
     """It is ready, or will not be soon: waiting for it would not help."""
-    down: bool = False
-    """It is neither ready nor completed, for whatever reason."""
     node: str | None = None
     moves: bool = False
     """A migration asks for it to move, or moves it."""
@@ -96,6 +100,14 @@ class JobView:
     effects: Mapping[str, EffectRecord] = field(default_factory=dict)
     nodes: Mapping[str, NodeState] = field(default_factory=dict)
     siblings: Sequence[Sibling] = ()
+    sibling_jobs: Sequence[Job] = ()
+    """The other jobs of its owner, for `may_disturb`. Those of a node service are read only when that is asked."""
+    budget: Budget = DEFAULT_BUDGET
+    owner_restarted_at: float | None = None
+    missing_secret: str | None = None
+    """Names a secret key that a changed spec needs and that does not exist."""
+    drains: Mapping[str, Drain] = field(default_factory=dict)
+    """The drains of its nodes."""
     fleet: FleetView = field(default_factory=FleetView)
     scheduling: Scheduling = PLAIN
     unheard: frozenset[str] = frozenset()
@@ -148,8 +160,12 @@ def observe(job: Job, reader: Reader) -> JobView:
     vacated = _vacated_nodes(job, own)
     migrations = _migrations(job, reader)
     moves = bool(migrations) or job.status.move is not None
+    if any(row.alive for row in own.instances) and (moves or _is_changing(job)):
+        own = _with_owner(job, own, reader)
+    permits = job.spec.node_service and not job.deleting and bool(own.instances) and _is_changing(job)
     return replace(
         own,
+        sibling_jobs=_siblings(job, reader) if permits else siblings,
         siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
         sold_out=reader.sold_out(job.spec.pool) if reader.scheduling().clouds else (),
         spent=reader.spent(job.spec.pool) if reader.scheduling().clouds else 0.0,
@@ -169,6 +185,28 @@ def observe(job: Job, reader: Reader) -> JobView:
     )
 
 
+def _is_changing(job: Job) -> bool:
+    status = job.status
+    return job.generation != status.observed_generation or status.deferred is not None or status.disruption is not None
+
+
+def _with_owner(job: Job, view: JobView, reader: Reader) -> JobView:
+    """Add what is needed to decide whether a running instance may be replaced."""
+    name = job.spec.bundle
+    owner = reader.find(Ref("node-service", name) if job.spec.node_service else Ref("bundle", name, job.project))
+    missing = (
+        missing_secret(path, where.secret, where.key)
+        for path, where in job.spec.secret_keys()
+        if not reader.has_secret(job.project, where.secret, where.key)
+    )
+    return replace(
+        view,
+        budget=Budget.of(owner),
+        owner_restarted_at=owner.spec.restarted_at if isinstance(owner, Bundle | NodeService) else None,
+        missing_secret=next(missing, None),
+    )
+
+
 def _observe_instances(job: Job, reader: Reader) -> JobView:
     """The part of the view that tells whether and why the job's instances have ended."""
     allocations = tuple(reader.allocations(uid=job.uid))
@@ -183,6 +221,8 @@ def _observe_instances(job: Job, reader: Reader) -> JobView:
     nodes = {name: state for name in sorted(names) if (state := _find_node(name, reader)) is not None}
     draining = [name for name in names if _is_draining(name, reader)]
     interruptions = _interruptions(draining, reader)
+    drains = {name: drain for name in draining if isinstance(drain := reader.find(Ref("drain", name)), Drain)}
+    ending = {name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.ends_jobs(reader.now)}
     terminating = {name: node.terminating_since for name, node in nodes.items() if node.terminating_since is not None}
     return JobView(
         pool=pool if isinstance(pool, Pool) else None,
@@ -192,7 +232,8 @@ def _observe_instances(job: Job, reader: Reader) -> JobView:
         nodes=nodes,
         interrupted=frozenset(interruptions),
         urgent=frozenset(name for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"),
-        ending=terminating | _ending_nodes(draining, reader),
+        drains=drains,
+        ending=terminating | ending,
         fleet=reader.fleet(),
     )
 
@@ -247,15 +288,6 @@ def _abandoned(migrations: Iterable[Migration], node: str | None, reader: Reader
             drain = reader.find(Ref("drain", node))
             if not isinstance(drain, Drain) or drain.uid != uid or not drain.runs:
                 yield one.name
-
-
-def _ending_nodes(names: Iterable[str], reader: Reader) -> dict[str, float]:
-    found = {}
-    for name in names:
-        drain = reader.find(Ref("drain", name))
-        if isinstance(drain, Drain) and drain.ends_jobs(reader.now):
-            found[name] = drain.status.ends_at or reader.now
-    return found
 
 
 def _interruptions(names: Iterable[str], reader: Reader) -> dict[str, Interruption]:
@@ -317,7 +349,6 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         untried=untried,
         waits=waits,
         serves=not comes or (ready is not None and ready.status == "True"),
-        down=is_down(job),
         node=status.node,
         moves=moves,
         data_node=status.data_node,

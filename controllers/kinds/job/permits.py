@@ -1,0 +1,125 @@
+"""The job's side of `may_disturb`: it takes a permit before it is disturbed, and returns it when it is ready again."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rmctl.controllers import disruption, move_rules
+from rmctl.controllers.disruption import Go, Request, Urgency, Wait
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import Running, may_have_started
+from rmctl.controllers.kinds.job.recovery import updated
+from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
+from rmctl.resources.names import Ref, people
+from rmctl.resources.records.event import Event
+from rmctl.store.resource_rows import changed
+
+RECHECK_SECONDS = 30.0
+"""A waiting job is enqueued when a sibling changes, and asks again after this long in any case."""
+
+
+def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
+    """Take the permit, or record what the request is waiting for. Returns whether the instance may be disturbed."""
+    answer = ask(builder, request)
+    if isinstance(answer, Wait):
+        return wait(builder, request.cause, answer), False
+    return take(builder, request.cause, answer), True
+
+
+def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
+    """Take the permit for a disruption that does not wait."""
+    permit = builder.status.disruption
+    if permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted):
+        return builder
+    return acquire(builder, Request(cause, Urgency.OVERRIDE))[0]
+
+
+def ask(builder: DecisionBuilder, request: Request) -> Go | Wait:
+    """Every request inherits the urgency of a drain of the job's node: a restart takes the job elsewhere too."""
+    drain = builder.view.drains.get(builder.status.node or "")
+    if drain is not None:
+        request = replace(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
+    return disruption.may_disturb(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
+
+
+def wait(builder: DecisionBuilder, cause: DisruptionCause, answer: Wait) -> DecisionBuilder:
+    drain = builder.view.drains.get(builder.status.node or "")
+    hurries_at = None if drain is None else disruption.drain_hurries_at(drain)
+    waiting = builder.deferring(cause, answer.reason, disruption.explain(answer, cause))
+    waiting = waiting.requeue_at(builder.now + RECHECK_SECONDS)
+    return waiting.requeue_at(hurries_at) if hurries_at is not None and hurries_at > builder.now else waiting
+
+
+def take(builder: DecisionBuilder, cause: DisruptionCause, answer: Go) -> DecisionBuilder:
+    if not answer.needs_permit:
+        return builder
+    deadline = builder.now + builder.view.budget.timeout_seconds
+    permit = Permit(cause=cause, since=builder.now, deadline=deadline, instance=builder.wanted, exempt=answer.exempt)
+    builder = builder.with_status(disruption=permit)
+    if not answer.leaves_none_ready or builder.job.spec.node_service:
+        return builder
+    warning = f"{people(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job of its entry is ready"
+    return builder.adding(events=(Event("LastReadyDisrupted", warning, "Warning"),))
+
+
+def is_ready(builder: DecisionBuilder) -> bool:
+    """Whether the wanted instance is ready, by its node's latest report. The status may not show that report yet."""
+    state = builder.wanted_state
+    if not isinstance(state, Running) or builder.view.node(state.row.node).silent:
+        return False
+    return state.row.state == "ready" and state.row.ready
+
+
+def _as_observed(builder: DecisionBuilder) -> Job:
+    """The job with a status that agrees with its node's latest report."""
+    ready, started = is_ready(builder), may_have_started(builder.wanted_state)
+    phase = "running" if ready else "starting" if started else "pending"
+    status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted)
+    return changed(builder.job, status=status)
+
+
+def settle(builder: DecisionBuilder) -> DecisionBuilder:
+    """Return a permit that is no longer needed, and enqueue the siblings that are waiting for this job."""
+    permit = builder.status.disruption
+    if permit is not None and _is_needed(builder, permit):
+        builder = builder.requeue_at(permit.deadline if permit.deadline > builder.now else None)
+    elif permit is not None:
+        builder = builder.with_status(disruption=None)
+    waiting = [job for job in builder.view.sibling_jobs if job.status.deferred is not None]
+    if not waiting or _availability(builder.job) == _availability(changed(builder.job, status=builder.status)):
+        return builder
+    return builder.adding(wake=_next_in_line(waiting))
+
+
+def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
+    status, move = builder.status, builder.status.move
+    moving = move is not None and not move.over and move_rules.has_had_turn(move.phase)
+    if moving and builder.wanted == permit.instance:
+        return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
+    if builder.now >= permit.deadline or (status.node is not None and builder.view.node(status.node).lost):
+        return False
+    if builder.job.deleting:
+        return builder.finalizers is None
+    if builder.wanted == permit.instance:
+        return permit.cause == "reload" and status.deferred is not None and status.deferred.reason == "Reloading"
+    state = builder.wanted_state
+    has_been_ready = isinstance(state, Running) and state.row.state == "ready"
+    return status.phase in ("stopping", "pending", "starting", "running") and not has_been_ready
+
+
+def _availability(job: Job) -> tuple[object, ...]:
+    """Everything in a job's status on which the answer to a sibling, or that sibling's turn, depends."""
+    status = job.status
+    waits_for = None if status.deferred is None else status.deferred.reason
+    return status.disruption, disruption.is_serving(job), status.phase, status.observed_generation, waits_for
+
+
+def _next_in_line(waiting: list[Job]) -> tuple[Ref, ...]:
+    """The first of the jobs that would get the same answer. It enqueues the next one when it stops waiting."""
+    heads: dict[tuple[object, ...], Ref] = {}
+    for job in waiting:
+        deferred, spec = job.status.deferred, job.spec
+        if deferred is not None and deferred.reason in ("Busy", "LastReady", "RunningToCompletion"):
+            group = "" if spec.node_service else spec.entry
+            heads.setdefault((spec.role, group, deferred.cause, deferred.reason), job.ref)
+    return tuple(heads.values())

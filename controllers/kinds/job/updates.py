@@ -1,0 +1,230 @@
+"""Takes a job from its running instance to one with its new spec.
+
+The old instance keeps running until the new one could start and `may_disturb` agrees, so that a slow registry, a wrong
+tag, a missing secret or a request that fits nowhere interrupts nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from rmctl.controllers.disruption import Request, Urgency, Wait
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.kinds.job import clock, ends, messages, move_start, moves, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
+from rmctl.controllers.kinds.job.instances import ENDED, Running
+from rmctl.controllers.kinds.job.recovery import updated, with_new_run, without_failures
+from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.placement import Placed, place
+from rmctl.placement.explain.trace import FIRST_RANKED, summary
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
+from rmctl.resources.records.effect import CANCELLED, EffectRecord
+from rmctl.resources.records.images import short_reference
+from rmctl.store.resource_rows import changed
+
+REFUSED = "PULL_REFUSED"
+"""The code of a pull that fails until somebody acts."""
+STALLED: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed")
+"""Reasons for which an operator has to act."""
+RETRY_SECONDS = 30.0
+SECRET_RETRY_SECONDS = 5.0
+READY_REASON: dict[DeferralReason, str] = {"Pulling": "Starting", "Moving": "Stopping"}
+OUTDATED_PART: dict[DisruptionCause, str] = {"reload": "files", "addresses": "addresses"}
+
+
+def advance(builder: DecisionBuilder) -> DecisionBuilder:
+    """Begin a new run if the spec has changed in a way that restarts the job."""
+    job, spec = builder.job, builder.job.spec
+    if spec.history_generation > builder.status.history_generation:
+        builder = changed(builder, status=without_failures(job, builder.status))
+    if not builder.outdated:
+        return builder
+    request, node = _request(builder), None
+    answer = permits.ask(builder, request)
+    if isinstance(answer, Wait) and answer.reason == "RunningToCompletion":
+        return permits.wait(builder, request.cause, answer)
+    if _has_instance_to_keep(builder):
+        if (problem := builder.view.missing_secret) is not None:
+            waiting = builder.deferring(request.cause, "NoSecret", problem)
+            return waiting.requeue_at(builder.now + SECRET_RETRY_SECONDS)
+        if (replacing := _replace_with_overlap(builder, request)) is not None:
+            return replacing
+        builder, node = _prepare_node(builder, request.cause)
+        if builder.status.deferred is not None:
+            return builder
+    builder, granted = permits.acquire(builder, request)
+    return _begin_run(builder, node) if granted else builder
+
+
+def _request(builder: DecisionBuilder) -> Request:
+    """A restart time that is later than the owner's comes from `rmctl restart JOB` or `rmctl stop --now`."""
+    spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
+    restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
+    if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
+        return Request("restart", Urgency.IMMEDIATE) if spec.active else Request("stop", Urgency.OVERRIDE)
+    urgency = Urgency.NORMAL if spec.schedule is None else Urgency.IMMEDIATE  # a service that becomes a cron job ends
+    return Request("restart" if restarted else "update", urgency)
+
+
+def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
+    """Whether the old instance is running, and the new one is meant to take over right away."""
+    spec, view, old = builder.job.spec, builder.view, builder.wanted_state
+    if not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
+        return False
+    if not spec.active or spec.placing_stopped or spec.schedule is not None or view.pool is None:
+        return False
+    return spec.start_date_time is None or spec.start_date_time <= builder.now
+
+
+def _replace_with_overlap(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
+    """With `migrationStrategy: overlap`, an update is a move. None if the old instance has to stop first."""
+    spec, move = builder.job.spec, builder.status.move
+    if move is None or move.over:
+        overlaps = spec.migration_strategy == "overlap" and not spec.co_locate_with and not spec.node_service
+        if not overlaps or request.urgency >= Urgency.IMMEDIATE:
+            return None
+        failed = builder.status.failed_replacement
+        if failed is not None and failed.fingerprint == run_fingerprint(spec):
+            return builder.deferring(request.cause, "ReplacementFailed", failed.reason)
+        if not permits.is_ready(builder):
+            return None
+    if move is None:
+        begun = move_start.begin_replacement(builder)
+        if begun is None:
+            return None
+        builder = moves.advance(begun)
+    if builder.status.deferred is not None:
+        return builder
+    return builder.deferring(request.cause, "Replacing", "the new instance has to be ready first")
+
+
+def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
+    """Defer the update until a node could run the new instance. Returns that node if it has pulled the image."""
+    pulls = [record for record in builder.view.effects.values() if _is_current_pull(builder, record)]
+    image = short_reference(builder.job.spec.image or "")
+    pulled = next((record.target for record in pulls if record.state == "applied"), None)
+    pulling = next((record for record in pulls if not record.final and record.code != REFUSED), None)
+    if pulled is None and pulling is not None:
+        return builder.deferring(cause, "Pulling", pulling.error or f"pulling {image}"), None
+    refusals = [
+        Refusal(node=record.target, reason=record.error or f"{image}: no reason given", at=builder.now, image=True)
+        for record in pulls
+        if record.code != CANCELLED and record.state != "applied"
+    ]
+    node, problem = _find_node(builder, pulled, refusals)
+    if problem and refusals:
+        return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
+    if problem:
+        return builder.deferring(cause, "NoFit", f"there is no place for the new one: {problem}"), None
+    node_view = None if node is None else builder.view.fleet.node(node)
+    if node_view is None or builder.job.spec.image is None:
+        return builder, None
+    container = builder.job.spec.container
+    has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
+    if has_pulled or (image in node_view.images and (container is None or container.pull != "always")):
+        return builder, node
+    order = pull(builder.job, node_view.name)
+    pulling_now = builder.deferring(cause, "Pulling", f"pulling {image}")
+    return pulling_now.adding(effects=() if order.key in builder.view.effects else (order,)), None
+
+
+def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:
+    """Whether it is a pull for the current spec, on a node that is still schedulable."""
+    node = builder.view.fleet.node(record.target) if record.key.startswith(pull_keys(builder.job)) else None
+    return node is not None and not node.no_schedule
+
+
+def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal]) -> tuple[str | None, str]:
+    """A node for the new instance, by default the old one's, or why there is none. Neither if one would be launched."""
+    job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
+    assert view.pool is not None
+    assert claim is not None
+    policy = view.policy(view.pool)
+    lacking = {refusal.node: f"{messages.REFUSED}{refusal.reason}" for refusal in refusals}
+    status = updated(builder.status, refusals=(), excluded_node=None, excluded_reason=None)
+    with view.fleet.without([*(own.id for own in view.allocations), *_claims_being_replaced(builder)]) as fleet:
+        request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
+        pinned = replace(request, pin=request.pin or preferred or claim.node)
+        result = place(pinned, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+        if not result.placed:
+            result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+    if not result.placed:
+        return None, str(summary(result, policy.ranking).to_dict()["sentence"])
+    return result.answer.node if isinstance(result.answer, Placed) else None, ""
+
+
+def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
+    """The claims of siblings that the same change removes or restarts: two entries may swap their ports.
+
+    Jobs of the same entry take turns, so their claims count.
+    """
+    view, entry = builder.view, builder.job.spec.entry
+    return [
+        job.status.instance_id
+        for job in view.sibling_jobs
+        if job.status.instance_id is not None and not job.spec.node_service
+        if job.deleting
+        or (
+            run_fingerprint(job.spec) != job.status.run_fingerprint
+            and not job.spec.runs_to_completion
+            and (job.spec.entry != entry or view.budget.all_at_once)
+        )
+    ]
+
+
+def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
+    """`node` has the image of the new run; None leaves the choice to the placer."""
+    job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
+    if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
+        builder = clock.after_end(ends.after_end(builder, claim, state))  # or the finished run would be repeated
+    status = builder.status
+    keeps_data = job.spec.container is not None and job.spec.container.keeps_data
+    new_run = updated(
+        with_new_run(job, status),
+        run_generation=job.generation,
+        attempt=1,
+        issued=0,
+        phase="pending",
+        next_node=node,
+        data_node=status.data_node if keeps_data and status.data_node in builder.view.nodes else None,
+    )
+    return changed(builder, status=new_run)
+
+
+def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
+    """Withdraw the pulls for which no update is waiting."""
+    wanted = None if builder.status.deferred is None else pull_keys(builder.job)
+    obsolete = tuple(
+        record.key
+        for record in builder.view.effects.values()
+        if record.kind == PULL and not (record.final or record.cancelled)
+        if wanted is None or not record.key.startswith(wanted)
+    )
+    return changed(builder, cancel=builder.cancel + obsolete) if obsolete else builder
+
+
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    """A job whose change is deferred is not Ready, although its old instance may be."""
+    if builder.status.deferred is None and builder.outdated and not builder.job.deleting:
+        builder = builder.deferring("update", "Moving", "it restarts after its move")
+    status, deferred = builder.status, builder.status.deferred
+    if not builder.outdated and status.restarted_at != builder.job.spec.restarted_at:
+        builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
+    if deferred is None or deferred.cause == "move" or deferred.reason == "RunningToCompletion":
+        return builder.with_status(kept=False) if status.kept else builder
+    serves = any((each.type, each.status) == ("Ready", "True") for each in status.conditions)
+    conditions = tuple(_as_deferred(each, deferred) for each in status.conditions)
+    if deferred.reason in STALLED:
+        conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
+    return builder.with_status(conditions=conditions, kept=serves).requeue_at(builder.now + RETRY_SECONDS)
+
+
+def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:
+    if (ready.type, ready.status) != ("Ready", "True"):
+        return ready
+    reason = READY_REASON.get(deferred.reason, deferred.reason)
+    part = OUTDATED_PART.get(deferred.cause, "spec")
+    return condition("Ready", False, reason, f"{ready.message} with its old {part}: {deferred.message}")
