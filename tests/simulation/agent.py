@@ -364,7 +364,7 @@ class SimAgent:
         process = self.machine.processes.get(command.instance)
         if process is None or not process.running:
             return Rejected("this instance does not run here", NOT_RUNNING)
-        if any(file.path == CONFIG_FILE and file.text.startswith(REFUSED_TEXT) for file in command.files):
+        if any(file.path == CONFIG_FILE and file.text == REFUSED_TEXT for file in command.files):
             return Rejected(f"cannot write {CONFIG_FILE}", UNSUPPORTED)
         process.command = replace(process.command, files=command.files)
         self.machine.read_config(process)

@@ -13,17 +13,20 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, Permit
+from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import nodes
 from rmctl.store.db.transaction import Tx
+from tests.simulation.machine import CONFIG_FILE
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 ROUNDING_SECONDS = 0.002
+LASTING_DEFERRALS = frozenset({"LastReady", "NoFit", "FilesRefused", "ReplacementFailed"})
 
 
 def ready_instance(job: Job | None) -> str | None:
@@ -195,8 +198,6 @@ class DisruptionLaws:
             self._finishing.add(instance)
         if self._is_overridden(before) or not job.spec.runs_to_completion or not self._has_claim(instance):
             self._overridden.add(instance)
-        if not job.spec.active and self._world.watcher.drains.was_drained(before.status.node):
-            self._world.counts["stopped runs on drained nodes"] += 1
 
     def _has_claim(self, instance: str) -> bool:
         return any(claim.instance == instance for claim in self._world.watcher.allocations.values())
@@ -218,9 +219,27 @@ class DisruptionLaws:
             self._world.fail(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}")
 
     def leftovers(self) -> Iterator[str]:
-        for job in self._world.watcher.jobs.values():
-            if job.status.disruption is not None:
-                yield f"{job.ref} still holds a permit for {job.status.disruption.cause}"
+        """Every permit ends, and a change stays deferred only for a reason that still applies."""
+        jobs = self._world.watcher.jobs.values()
+        for job in jobs:
+            permit, deferred = job.status.disruption, job.status.deferred
+            if permit is not None:
+                yield f"{job.ref} still holds a permit for {permit.cause}"
+            if deferred is None:
+                yield from self._old_files(job)
+                continue
+            covered = any(ready_instance(other) for other in jobs if other is not job and same_group(job, other))
+            if deferred.reason not in LASTING_DEFERRALS or (deferred.reason == "LastReady" and covered):
+                yield f"{job.ref} still defers its {deferred.cause}: {deferred.reason}, {deferred.message}"
+
+    def _old_files(self, job: Job) -> Iterator[str]:
+        wanted = job.spec.files.get(CONFIG_FILE)
+        node = self._world.find_node(job.status.node or "")
+        process = None if node is None else node.machine.processes.get(ready_instance(job) or "")
+        if wanted is not None and process is not None and job.spec.active:
+            text = process.file(CONFIG_FILE) or ""
+            if digest_of(text) != wanted.digest:
+                yield f"{job.ref} is ready with an outdated {CONFIG_FILE}: {text}"
 
 
 def _is_peer(other: Job, permit: Permit) -> bool:

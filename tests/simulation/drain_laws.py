@@ -65,10 +65,6 @@ class DrainLaws:
             case _:
                 pass
 
-    def is_taken(self, node: str) -> bool:
-        """Whether the provider has announced to take the machine."""
-        return "interruption" in self._closed[node]
-
     def was_drained(self, node: str | None) -> bool:
         return node in self._drains
 

@@ -188,7 +188,7 @@ def moved_tag(mix: Mix) -> None:
 
 @register(ACTIONS, 10, requires=("reload",))
 def new_file(mix: Mix) -> None:
-    mix.web["files"][CONFIG_FILE] = f"{mix.pick('good', 'good', 'good', BAD_TEXT, REFUSED_TEXT)} {mix.next_version()}"
+    mix.web["files"][CONFIG_FILE] = mix.pick(*[f"good {mix.next_version()}"] * 3, BAD_TEXT, REFUSED_TEXT)
     mix.apply()
 
 

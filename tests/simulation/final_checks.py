@@ -18,6 +18,7 @@ from rmctl.resources.resource import Kept, Resource
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from tests.simulation.machine import is_bound_to_exit
 from tests.support.cached_rows import stale_rows
 from tests.support.ledger_totals import sum_claims
 
@@ -234,9 +235,11 @@ def _job(job: Some, living: list[str]) -> Iterator[str]:
     ready = conditions.find(job.status.conditions, "Ready")
     if ready is None:
         return
-    steady = "exits" not in job.spec.parameters
+    steady = not is_bound_to_exit(job.spec)
     if ready.reason == "Starting" and not all(job.spec.peers.values()) and not living:
         return  # the laws of peers check that it waits for an address that does not exist
+    if job.status.kept and job.status.deferred is not None and living == [job.status.instance_id]:
+        return  # the laws of disruptions check the reason
     if ready.reason not in QUIET and (steady or ready.reason not in CHANGING):
         yield f"{job.ref} is {ready.reason}: {ready.message}"
     wanted = [job.status.instance_id] if ready.reason == "Running" else []

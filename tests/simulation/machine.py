@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.agent.shim.processes import FENCED, RESTARTED, STOPPED
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import NODE_SHUTDOWN, ExitCause
 from tests.simulation.images import ImageCache
@@ -20,11 +22,18 @@ READY_SECONDS = 1.0
 FENCE_GRACE_SECONDS = 9.0
 CONFIG_FILE = "app.conf"
 BAD_TEXT = "bad"
-"""A job exits soon after it has read a configuration file that starts with this."""
+"""A job exits soon after it has read a configuration file with this text."""
 REFUSED_TEXT = "refused"
-"""The agent cannot write such a configuration file for a running instance."""
+"""The agent cannot write a configuration file with this text for a running instance."""
 BAD_TEXT_SECONDS = 0.5
 REASONS = {"stopped": STOPPED, "fenced": FENCED, "nodeLost": RESTARTED, "nodeShutdown": NODE_SHUTDOWN}
+
+
+def is_bound_to_exit(spec: JobSpec) -> bool:
+    """Whether every instance with this spec ends by itself."""
+    config = spec.files.get(CONFIG_FILE)
+    has_bad_config = config is not None and config.digest == digest_of(BAD_TEXT)
+    return has_bad_config or "exits" in spec.parameters or "unready" in spec.parameters
 
 
 @dataclass
@@ -121,7 +130,7 @@ class Machine:
             self.wind_down(process, process.doomed, "stopped")
 
     def read_config(self, process: Process) -> None:
-        if (process.file(CONFIG_FILE) or "").startswith(BAD_TEXT):
+        if process.file(CONFIG_FILE) == BAD_TEXT:
             self._clock.later(BAD_TEXT_SECONDS, lambda: self.end(process, "exited", code=1))
 
     def wind_down(self, process: Process, seconds: float, cause: ExitCause) -> None:

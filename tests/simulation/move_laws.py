@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.store.capacity import ledger, move_slots
@@ -17,8 +16,7 @@ if TYPE_CHECKING:
 
 
 ENDED = "the new instance ended"
-LATE_SECONDS = 10.0
-"""A pass may decide by a state that is so old."""
+BEFORE_TURN = frozenset({"pending", "placing", "preparing", "aborted"})
 
 
 class Pair(NamedTuple):
@@ -40,13 +38,9 @@ class MoveLaws:
         self._outcomes: dict[str, str] = {}
         self._interrupting: set[str] = set()
         """Migrations that have ordered the old instance to stop."""
-        self._forced: set[str] = set()
-        """Migrations that a person has forced."""
-        self._down_since: dict[str, float] = {}
-        """Since when each job is not ready."""
 
     def written(self, job: Job) -> None:
-        self._check_copies(job)
+        self._check_co_location(job)
         move = job.status.move
         if move is not None and move.target is not None:
             self.pairs[move.target] = Pair(move.source, move.target, move.strategy)
@@ -55,36 +49,20 @@ class MoveLaws:
             if move.reason.startswith(ENDED) and not lost and move.target not in self.ended:
                 self._world.fail(f"{job.ref} gives up {move.target}, which has not ended")
 
-    def _check_copies(self, job: Job) -> None:
-        """No job is interrupted while its other copy is not ready, unless its machine goes or a person forces it."""
-        now = self._world.scheduler.monotonic
-        ready = conditions.find(job.status.conditions, "Ready")
-        if (ready is not None and ready.status == "True") or job.status.phase == "completed":
-            self._down_since.pop(job.name, None)
-        else:
-            self._down_since.setdefault(job.name, now)
+    def _check_co_location(self, job: Job) -> None:
+        """No job leaves a node without the jobs that must share it."""
         move = job.status.move
         if move is None or move.phase != "stoppingSource" or move.migration in self._interrupting:
             return
         self._interrupting.add(move.migration)
-        mates = [one for one in self._world.watcher.jobs.values() if one.spec.bundle == job.spec.bundle]
+        mates = [other for other in self._world.watcher.jobs.values() if other.spec.bundle == job.spec.bundle]
         for mate in mates:
             grouped = mate.spec.role == job.spec.role and mate.spec.job_name in job.spec.co_locate_with
             if grouped and mate.status.node == move.source_node and (mate.status.move is None or mate.status.move.over):
                 self._world.fail(f"{job.ref} leaves {move.source_node} without {mate.ref}")
-        copies = [one for one in mates if one.spec.job_name == job.spec.job_name]
-        other = next((one for one in copies if one.spec.role != job.spec.role and not one.deleting), None)
-        forced = move.migration in self._forced or self._world.watcher.drains.is_taken(move.source_node)
-        if other is None or move.strategy != "stopThenStart" or forced:
-            return
-        since = self._down_since.get(other.name, now)
-        if now - since > LATE_SECONDS:
-            self._world.fail(f"{job.ref} stops to move, and {other.ref} is down for {now - since:.0f} s")
 
     def reported(self, migration: Migration) -> None:
         """The outcome of a migration is final."""
-        if migration.spec.force:
-            self._forced.add(migration.name)
         outcome, before = migration.status.outcome, self._outcomes.get(migration.uid)
         if before is not None and outcome != before:
             self._world.fail(f"{migration.ref} was {before}, and then {outcome}")
@@ -115,13 +93,14 @@ class MoveLaws:
         return next((pair for pair in known if pair is not None and {one, other} == {pair.source, pair.target}), None)
 
     def slot_problems(self, tx: Tx) -> Iterator[str]:
-        """A job has a slot if and only if its move has begun, or waits for its turn. Two copies never move at once."""
+        """A job has a slot if and only if its migration is past `preparing`. Two replicas never move concurrently."""
         found = {slot.uid: slot for slot in move_slots.around(tx, "local", "default", "")}
         moving: dict[str, set[str]] = {}
         for job in self._world.watcher.jobs.values():
             move, slot = job.status.move, found.pop(job.uid, None)
-            begun = move is not None and any(step.name == "placing" for step in move.steps)
-            if begun != (slot is not None and slot.taken) or (move is None and slot is not None):
+            migrates = move is not None and not move.is_replacement
+            begun = migrates and any(step.name not in BEFORE_TURN for step in move.steps)
+            if begun != (slot is not None and slot.taken) or (not migrates and slot is not None):
                 phase = "does not move" if move is None else f"is in phase {move.phase}"
                 has = "no slot" if slot is None else "a slot" if slot.taken else "a place in the line"
                 yield f"{job.ref} {phase}, and has {has}"

@@ -75,7 +75,7 @@ class PeerLaws:
                 if not places and any(_is_placed(tx, job, key)):
                     yield f"{job.ref} waits for {key}, which has a place"
                 yield from (f"{job.ref} uses {place.job} at {place.node}" for place in places if _moved(tx, job, place))
-            if job.spec.files:
+            if "peers" in job.spec.files:
                 yield from self._old_files(job)
 
     def _old_files(self, job: Job) -> Iterator[str]:

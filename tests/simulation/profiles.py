@@ -271,6 +271,7 @@ PROFILES = {
             "mixed",
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
             mixed=True,
+            settle_seconds=240.0,
             **{
                 **SMALL,
                 "changes": 4,

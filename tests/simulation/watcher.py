@@ -186,7 +186,7 @@ class Watcher:
             self._world.fail(f"{job.ref} is completed, but reports the exit {reported} and had {real}")
 
     def _check_observed_spec(self, job: Job) -> None:
-        """A status that names the present generation must be about its spec, unless the pass failed."""
+        """A status that names the present generation must be about its spec, or say why that is deferred."""
         ready = conditions.find(job.status.conditions, "Ready")
         if (
             job.status.observed_generation != job.generation
@@ -196,7 +196,9 @@ class Watcher:
             or (ready.status != "True" and job.status.move is not None)
         ):
             return
-        if job.status.run_fingerprint != run_fingerprint(job.spec):
+        deferred = job.status.deferred
+        explained = deferred is not None and (ready.status != "True" or deferred.reason == "RunningToCompletion")
+        if job.status.run_fingerprint != run_fingerprint(job.spec) and not explained:
             self._world.fail(f"{job.ref} reports generation {job.generation} as observed, but describes another spec")
 
     def is_heard(self, node: str) -> bool:
