@@ -31,7 +31,7 @@ WAKE_SECONDS = 7.0
 DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
-QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken"})
+QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"})
 """Reasons of Ready with which a job may stay for good."""
 CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Further reasons for a job that keeps exiting by itself."""
