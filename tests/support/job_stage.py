@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.disruption import Budget
-from rmctl.controllers.expansion import INSTANCE_FINALIZER
+from rmctl.controllers.expansion import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling
+from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
@@ -20,7 +20,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Permit
 from rmctl.resources.kinds.migration import Migration, MigrationSpec, MigrationStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
@@ -58,6 +58,25 @@ def a_job(
         document=document,
         finalizers=(INSTANCE_FINALIZER,),
     )
+
+
+def a_peer(
+    name: str, *, ready: bool = True, permit: str | None = None, spec: Document | None = None, **status: Any
+) -> Job:
+    """A job of the bundle `ch` that is running its spec. `permit` is the cause of a permit that it holds."""
+    _, role, job_name = name.split(".")
+    member = int(job_name.rpartition("-")[2]) if "-" in job_name else 1
+    job = a_job(name=name, uid=name, role=role, jobName=job_name, member=member, **(spec or {}))
+    held = None if permit is None else Permit(cause=permit, since=START, deadline=START + 600, instance=f"{name}.1.1")
+    fields = {
+        "phase": "running",
+        "plans": 1,
+        "instance_id": f"{name}.1.1",
+        "run_fingerprint": run_fingerprint(job.spec),
+        "conditions": (conditions.condition("Ready", ready, "Any"),),
+        "disruption": held,
+    }
+    return replace(job, status=JobStatus(**(fields | status)))
 
 
 def a_pool_resource(**fields: Any) -> Pool:
@@ -143,6 +162,13 @@ class Stage:
             ports = job.spec.requirements.host_ports
             claim = Allocation(f"{name}.1.1", name, job.ref, f"{name}.1.1", "local", on, amount, ports=ports)
             self.fleet.put_claim(claim_of(claim))
+        return self
+
+    def peer(self, name: str = "ch.backup.web", **status: Any) -> Stage:
+        """Add or replace a sibling, as `a_peer` makes it."""
+        job = a_peer(name, **status)
+        self.sibling_jobs = [*(other for other in self.sibling_jobs if other.name != name), job]
+        self.siblings = [_sibling(other, self.now, moves=False) for other in self.sibling_jobs]
         return self
 
     def view(self) -> JobView:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from rmctl.controllers import disruption, move_rules
 from rmctl.controllers.disruption import Go, Request, Urgency, Wait
+from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
 from rmctl.controllers.kinds.job.recovery import updated
@@ -29,7 +30,8 @@ def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder
 def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
     """Take the permit for a disruption that does not wait."""
     permit = builder.status.disruption
-    if permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted):
+    is_held = permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted)
+    if is_held or instances.read(builder.wanted).stop_key in builder.view.effects:
         return builder
     return acquire(builder, Request(cause, Urgency.OVERRIDE))[0]
 

@@ -215,15 +215,54 @@ def test_a_second_migration_is_refused(moving):
     assert second.status.reason == "AlreadyMoving: migration/3f9c1e2a moves this job"
 
 
-def test_a_job_waits_while_the_other_copy_moves(moving):
-    other = Ref("job", "ch.backup.web", "default")
-    moving.slots["b"] = MoveSlot("b", other, "ch", "backup", "local", taken=True)
-    moving.run()
-    assert phases(moving) == ["pending"]
-    assert moving.job.status.move.reason == "waits for ch/backup/web, the other copy, which is moving"
-    moving.slots.clear()
-    moving.run()
+def test_a_job_is_prepared_while_the_other_replica_moves_and_stops_after_it(moving):
+    prepared(moving.peer(permit="move"))
     assert phases(moving)[-1] == "preparing"
+    assert moving.job.status.move.reason == "is waiting: ch/backup/web is moving, and has to be ready again first"
+    assert (moving.job.status.disruption, moving.slots, moving.said()[0]) == (None, {}, "True")
+    moving.after(700).run()
+    assert phases(moving)[-1] == "preparing", "the timeout is suspended"
+    moving.peer().run()
+    assert phases(moving)[-1] == "stoppingSource"
+    assert (moving.job.status.disruption.cause, moving.slots["u-1"].taken) == ("move", True)
+
+
+def test_a_job_is_prepared_while_the_pool_has_no_free_slot_and_holds_no_permit(moving):
+    moving.slots["b"] = MoveSlot("b", Ref("job", "x.primary.web", "default"), "x", "primary", "local", taken=True)
+    prepared(moving)
+    assert (phases(moving)[-1], moving.job.status.disruption, moving.slots["u-1"].taken) == ("preparing", None, False)
+    del moving.slots["b"]
+    moving.run()
+    assert phases(moving)[-1] == "stoppingSource"
+
+
+def test_an_overlapping_move_takes_its_turn_only_once_its_machine_has_booted():
+    on = stage("node-a", "node-b").up().migrate(strategy="overlap")
+    on.state("node-b", machine="m5.large of aws").run()
+    assert (phases(on)[-1], on.slots, on.job.status.disruption) == ("preparing", {}, None)
+    on.state("node-b", machine="").run()
+    assert (phases(on)[-1], on.effects["start/1/2"].target) == ("startingTarget", "node-b")
+
+
+def test_a_move_that_is_waiting_leaves_a_target_that_is_being_drained():
+    on = stage("node-a", "node-b").up().migrate().peer(permit="move")
+    prepared(on).node("node-c").fleet.put_node(replace(on.fleet.node("node-b"), no_schedule=("draining",)))
+    on.run()
+    assert (on.job.status.move.target_node, on.effects["stop/1/2"].target) == ("node-c", "node-b")
+
+
+def test_a_move_says_why_its_target_cannot_be_prepared(moving):
+    moving.run()
+    moving.answer("prepare/1/2", "pending", error="secret s has no key k").run()
+    assert moving.job.status.move.reason == "cannot start on node-b yet: secret s has no key k"
+
+
+@pytest.mark.req("F369")
+def test_a_refused_target_is_reported_like_any_refused_start(moving):
+    moving.run()
+    moving.answer("prepare/1/2", "rejected", code="NO_PROGRAM", error="no such program").run()
+    rejections = [event.message for event in moving.events if event.type == "JobRejected"]
+    assert (phases(moving)[-1], rejections) == ("aborted", ["node-b: NO_PROGRAM: no such program"])
 
 
 def test_a_changed_spec_aborts_the_move_and_starts_the_job_anew(moving):
@@ -240,48 +279,48 @@ def test_a_spec_that_changes_after_the_point_of_no_return_waits_and_the_job_is_n
     on.answer("start/1/2", "applied").told("ready", NEW).run()
     on.spec(command=["other"]).run()
     assert phases(on)[-1] == "stoppingSource"
-    assert on.said() == ("False", "Stopping", "runs on node-b with its old spec, and restarts after its move")
+    assert on.said() == ("False", "Stopping", "runs on node-b with its old spec: it restarts after its move")
     on.told("exited", OLD, code=0).run()
     assert phases(on)[-1] == "done"
     assert "stop/1/2" in on.effects
     assert on.job.status.run_generation == 2
 
 
-def test_a_move_waits_for_the_other_copy_and_looks_again(moving):
-    moving.sibling("ch.backup.web", role="backup", index=1)
-    moving.siblings[0] = replace(moving.siblings[0], serves=False)
-    assert moving.run().requeue_after == 5
-    assert moving.job.status.move.reason == "waits for ch/backup/web, the other copy, which is not ready"
-    moving.siblings[0] = replace(moving.siblings[0], serves=True)
-    moving.run()
+LAST_READY = "it is the last ready job, and ch/backup/web is not ready; --force does not wait"
+
+
+def test_a_move_waits_for_the_other_replica_and_looks_again(moving):
+    assert moving.peer(ready=False).run().requeue_after == 5
+    assert moving.job.status.move.reason == f"is waiting: {LAST_READY}"
+    moving.after(60).run()
+    assert (phases(moving), list(moving.allocations)) == (["pending"], [OLD])
+    moving.peer().run()
     assert phases(moving)[-1] == "preparing"
 
 
-def other_copy(on: Stage, **fields: object) -> None:
-    on.siblings[:] = []
-    on.sibling("ch.backup.web", role="backup", index=1)
-    on.siblings[0] = replace(on.siblings[0], **fields)
-
-
-def test_a_job_is_not_interrupted_while_its_other_copy_is_down(moving):
+def test_a_job_is_not_interrupted_while_its_other_replica_is_down(moving):
     """After the time to find a place it gives up, so that no move is left that comes much later."""
-    other_copy(moving, down=True)
-    moving.run()
-    assert moving.job.status.move.reason == "waits for ch/backup/web, the other copy, which is not ready"
+    moving.peer(ready=False, phase="dropped").run()
+    assert moving.job.status.move.reason == f"is waiting: {LAST_READY}"
     moving.after(29).run()
     assert phases(moving) == ["pending"]
     moving.after(1).run()
-    assert phases(moving)[-1] == "aborted"
-    assert moving.job.status.move.reason == "ch/backup/web, the other copy, is not ready"
+    assert (phases(moving)[-1], moving.job.status.move.reason) == ("aborted", LAST_READY)
     assert not moving.effects.keys() & {"stop/1/1", "prepare/1/2"}
 
 
-def test_a_copy_that_fails_before_the_old_instance_stops_aborts_the_move(moving):
+def test_a_move_releases_its_target_if_the_other_replica_fails_before_the_old_instance_stops(moving):
     moving.run()
-    other_copy(moving, down=True)
-    moving.answer("prepare/1/2", "applied").told("prepared", NEW).run()
-    assert phases(moving)[-1] == "aborted"
-    assert "stop/1/1" not in moving.effects
+    moving.peer(ready=False).answer("prepare/1/2", "applied").told("prepared", NEW).run()
+    assert phases(moving) == ["pending"]
+    assert moving.effects.keys() & {"stop/1/1", "stop/1/2"} == {"stop/1/2"}
+    moving.told("exited", NEW).run()
+    assert list(moving.allocations) == [OLD]
+
+
+def test_a_move_holds_no_target_while_the_job_that_it_waits_for_is_unschedulable(moving):
+    moving.peer(ready=False, phase="pending", permit="eviction").run()
+    assert (phases(moving), moving.job.status.deferred.reason) == (["pending"], "Busy")
 
 
 @pytest.mark.parametrize(
@@ -296,9 +335,10 @@ def test_a_copy_that_fails_before_the_old_instance_stops_aborts_the_move(moving)
 def test_a_job_moves_though_its_other_copy_is_down(spec, urgent):
     on = stage("node-a", "node-b").up().migrate(**spec)
     on.urgent = frozenset({"node-a"} if urgent else ())
-    other_copy(on, down=True)
-    on.run()
-    assert phases(on)[-1] in ("preparing", "startingTarget")
+    on.peer(ready=False).run()
+    if "prepare/1/2" in on.effects:
+        prepared(on)
+    assert phases(on)[-1] in ("stoppingSource", "startingTarget")
 
 
 def test_a_forced_move_needs_a_reason():

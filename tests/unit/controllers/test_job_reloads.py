@@ -44,7 +44,9 @@ def test_changed_files_are_written_and_the_instance_goes_on() -> None:
     assert on.said() == ("False", "Reloading", "runs on node-a with its old files: no space for files")
 
     on.answer("files/1/1/2", "applied").run()
-    on.run()
+    assert on.run().requeue_after == 2
+    assert on.said() == ("False", "Reloading", "runs on node-a with its old files: it has to stay ready after SIGHUP")
+    on.after(2).run()
     assert (on.said(), on.job.status.kept, on.instance_id) == (("True", "Running", "runs on node-a"), False, first)
     assert told(on) == ["has its changed files, and got SIGHUP on node-a"]
 

@@ -56,19 +56,3 @@ def test_a_move_waits_for_a_job_of_the_other_copy_only_if_that_is_about_to_be_re
     conditions = (condition("Ready", ready, "Any"),)
     status = JobStatus(phase=phase, plans=plans, conditions=conditions)
     assert _sibling(a_job(status), 0.0, moves=False).serves == serves
-
-
-@pytest.mark.parametrize(
-    ("phase", "ready", "down"),
-    [
-        ("running", True, False),
-        ("running", False, True),
-        ("pending", False, True),
-        ("dropped", False, True),
-        ("dormant", True, True),
-        ("completed", False, False),
-    ],
-)
-def test_a_copy_is_down_unless_it_is_ready_or_has_completed(phase, ready, down):
-    status = JobStatus(phase=phase, plans=3, conditions=(condition("Ready", ready, "Any"),))
-    assert _sibling(a_job(status), 0.0, moves=False).down == down

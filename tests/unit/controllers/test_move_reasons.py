@@ -12,7 +12,8 @@ MIGRATION = Ref("migration", "3f9c1e2a", "default")
 def test_a_new_reason_wakes_the_migration_and_an_old_one_does_not():
     on = stage("node-a", "node-b").up().migrate()
     on.slots["b"] = MoveSlot("b", Ref("job", "other.primary.web", "default"), "other", "primary", "local", taken=True)
-    assert MIGRATION in on.run().wake
+    on.run()
+    assert MIGRATION in on.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run().wake
     assert MIGRATION not in on.run().wake
     on.slots.clear()
     assert MIGRATION in on.run().wake

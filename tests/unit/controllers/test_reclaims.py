@@ -77,12 +77,16 @@ def test_a_loss_after_the_notice_was_withdrawn_counts():
     assert (on.job.status.restarts.lost, on.job.status.restarts.reclaimed) == (1, 0)
 
 
-@pytest.mark.parametrize(("urgent", "phase"), [(True, "preparing"), (False, "pending")])
-def test_only_a_job_whose_machine_will_go_for_certain_moves_together_with_its_other_copy(urgent: bool, phase: str):
-    on = stage("node-a", "node-b").up().migrate()
-    on.slots["b"] = MoveSlot("b", Ref("job", "ch.backup.web", "default"), "ch", "backup", "local", taken=True)
+@pytest.mark.parametrize(
+    ("urgent", "permit", "phase"),
+    [(True, None, "stoppingSource"), (False, None, "preparing"), (True, "move", "preparing")],
+)
+def test_a_certain_reclaim_waits_for_the_other_replica_but_not_for_the_pool(urgent: bool, permit, phase: str):
+    on = stage("node-a", "node-b").up().migrate().peer(permit=permit)
+    on.slots["b"] = MoveSlot("b", Ref("job", "x.primary.web", "default"), "x", "primary", "local", taken=True)
     on.interrupted = frozenset({"node-a"})
     on.urgent = on.interrupted if urgent else frozenset()
     on.run()
+    on.answer("prepare/1/2", "applied").told("prepared", "u-1.1.2").run()
     assert on.job.status.move is not None
     assert on.job.status.move.phase == phase

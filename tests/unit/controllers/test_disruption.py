@@ -1,0 +1,104 @@
+"""The rule that says whether a job may be disturbed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from rmctl.controllers.disruption import Budget, Go, Request, Urgency, may_disturb
+from tests.support.job_stage import a_peer
+
+WEB = a_peer("ch.primary.web")
+UPDATE, MOVE = Request("update"), Request("move")
+ONE = Budget()
+
+
+def answer(job=WEB, siblings=(), request=UPDATE, budget=ONE):
+    given = may_disturb(job, siblings, request, budget)
+    return given if isinstance(given, Go) else (given.reason, given.job.name)
+
+
+def test_a_single_job_may_be_disturbed():
+    assert answer(siblings=[a_peer("ch.primary.db", ready=False, permit="update")]) == Go()
+
+
+def test_a_job_that_is_down_needs_no_permit():
+    down = a_peer("ch.primary.web", ready=False)
+    assert answer(down, [a_peer("ch.primary.web-2", permit="move")]) == Go(needs_permit=False)
+
+
+@pytest.mark.parametrize("name", ["ch.primary.web-2", "ch.backup.web"])
+@pytest.mark.parametrize(
+    ("status", "blocks_update", "blocks_move"),
+    [
+        ({}, False, False),
+        ({"ready": False, "kept": True}, False, False),
+        ({"ready": False}, True, True),
+        ({"ready": False, "phase": "pending"}, True, True),
+        ({"ready": False, "phase": "dropped"}, True, True),
+        ({"phase": "dormant", "spec": {"active": False}}, False, True),
+        ({"phase": "completed"}, False, False),
+    ],
+)
+def test_the_last_ready_job_waits(name, status, blocks_update, blocks_move):
+    peers = [a_peer(name, **status)]
+    expected = [("LastReady", name) if blocks else Go() for blocks in (blocks_update, blocks_move)]
+    assert [answer(siblings=peers, request=request) for request in (UPDATE, MOVE)] == expected
+
+
+@pytest.mark.parametrize(
+    ("request_", "expected"),
+    [
+        (Request("move", overlap=True), Go()),
+        (Request("move", Urgency.FORCED), Go(leaves_none_ready=True)),
+        (Request("addresses"), Go(leaves_none_ready=True)),
+        (Request("stop", Urgency.OVERRIDE), Go(exempt=True, leaves_none_ready=True)),
+    ],
+)
+def test_some_requests_may_take_the_last_ready_job(request_, expected):
+    assert answer(siblings=[a_peer("ch.primary.web-2", ready=False)], request=request_) == expected
+
+
+def test_a_group_has_max_unavailable_permits():
+    peers = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.web-3")]
+    assert answer(siblings=peers) == ("Busy", "ch.primary.web-2")
+    assert answer(siblings=peers, request=Request("move", Urgency.FORCED)) == ("Busy", "ch.primary.web-2")
+    assert answer(siblings=peers, budget=Budget(max_unavailable=2)) == Go()
+    assert answer(siblings=peers[:1], budget=Budget(max_unavailable=2)) == ("Busy", "ch.primary.web-2")
+
+
+def test_the_replicas_of_a_bundle_are_never_disturbed_together():
+    siblings = [a_peer("ch.backup.db", permit="update"), a_peer("ch.backup.web")]
+    assert answer(siblings=siblings, budget=Budget(max_unavailable=5)) == ("Busy", "ch.backup.db")
+
+
+def test_all_at_once_applies_to_changes_but_not_to_moves():
+    peers, budget = [a_peer("ch.primary.web-2", permit="update")], Budget(all_at_once=True)
+    assert answer(siblings=peers, budget=budget) == Go(exempt=True, leaves_none_ready=True)
+    assert answer(siblings=peers, request=MOVE, budget=budget) == ("Busy", "ch.primary.web-2")
+
+
+@pytest.mark.parametrize("urgency", list(Urgency))
+def test_only_an_override_ends_a_run_to_completion_job(urgency):
+    job = a_peer("ch.primary.web", ready=False, spec={"runToCompletion": True})
+    expected = Go(needs_permit=False) if urgency is Urgency.OVERRIDE else ("RunningToCompletion", job.name)
+    assert answer(job, request=Request("move", urgency)) == expected
+
+
+def test_co_located_jobs_move_as_one():
+    web = a_peer("ch.primary.web", spec={"coLocateWith": ["web-2", "db"]})
+    mates = [a_peer("ch.primary.web-2", permit="move"), a_peer("ch.primary.db")]
+    assert answer(web, mates, MOVE) == Go()
+    assert answer(web, mates, UPDATE) == ("Busy", "ch.primary.web-2")
+    backups = [a_peer("ch.backup.web"), a_peer("ch.backup.db", ready=False)]
+    assert answer(web, [*mates, *backups], MOVE) == ("LastReady", "ch.backup.db")
+
+
+def test_a_node_service_takes_turns_but_does_not_wait_for_a_node_that_is_down_or_leaving():
+    def on(node, **status):
+        return a_peer(f"ch.primary.{node}", spec={"nodeService": True}, **status)
+
+    assert answer(on("a"), [on("b", permit="update")]) == ("Busy", "ch.primary.b")
+    assert isinstance(answer(on("a"), [on("b", ready=False)]), Go)
+    assert isinstance(answer(on("a"), [replace(on("b", permit="deletion"), deletion_timestamp=1.0)]), Go)
