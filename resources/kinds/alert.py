@@ -129,6 +129,8 @@ class ReportedProblem(Frozen):
     """The affected resource as KIND/NAME, preceded by its project if it has one."""
     condition: Text
     """The condition or reason that was reported."""
+    group: Text = ""
+    """Shared by the problems that describe one failure, such as those of a bundle and its jobs."""
     since: Instant
     """When the problem began."""
     sent_at: Instant

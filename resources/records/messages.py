@@ -22,3 +22,8 @@ def shortened(message: str) -> str:
 
 NOT_READY = "it is not ready there yet"
 """The reason of a move that is done although the job does not serve."""
+
+
+def scoped(text: str, project: str) -> str:
+    """A text whose commands name the project, unless it is the default one."""
+    return text if project in ("", "default") else re.sub(r"(^|`)rmctl ", rf"\1rmctl -n {project} ", text)

@@ -55,7 +55,8 @@ def test_a_problem_and_its_end_are_reported_by_mail_and_to_a_web_hook(site: tupl
     text = mail.get_content().replace("\r\n", "\n")
     assert text.startswith("- bundle/site since ")
     assert mail["Date"].datetime is not None
-    assert text.endswith(": no copy runs completely; 0 of 1 job runs, 1 waits\n  rmctl why bundle/site\n")
+    cause = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.status.conditions[0].message}").out.strip()
+    assert text.endswith(f": no copy runs completely; job/site/primary/main: {cause}\n  rmctl why bundle/site\n")
     assert headers["path"] == "/b%C3%BCro%201?key=%2F"
     assert headers["Idempotency-Key"].endswith("send/2")
     assert body["text"] == f"{subject}\n\n{text.rstrip()}"

@@ -15,7 +15,7 @@ from rmctl.api.http.pages.parts.entries import Entry, Event, Named, Room, entry,
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.output import Cleaner
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
-from rmctl.api.http.pages.render import HOME, address, log_address, scoped
+from rmctl.api.http.pages.render import HOME, address, log_address
 from rmctl.api.http.presentation import show
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.resources.records import effect_document
@@ -30,7 +30,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import job_key, label_problem, shown
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.event import CHRONICLE
-from rmctl.resources.records.messages import shortened
+from rmctl.resources.records.messages import scoped, shortened
 from rmctl.resources.registry import BY_NAME, stored_kind
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire

@@ -18,6 +18,7 @@ from starlette.responses import Response
 
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import BY_NAME
 
 FOLDER = Path(__file__).parent
@@ -165,11 +166,6 @@ def marked(text: str) -> Markup:
     """A text with its commands, which stand between backticks, set as code."""
     parts = [escape(visible(part)) for part in text.split("`")]
     return Markup("").join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in enumerate(parts))
-
-
-def scoped(text: str, project: str) -> str:
-    """A text whose commands name the project, unless it is the default one."""
-    return text if project in ("", "default") else re.sub(r"(^|`)rmctl ", rf"\1rmctl -n {project} ", text)
 
 
 def log_address(page: str) -> str:

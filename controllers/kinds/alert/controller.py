@@ -6,12 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of
 from rmctl.controllers.kinds.alert.incidents import incident_events, limit_to_incidents
 from rmctl.controllers.kinds.alert.messages import message_of, name_of
 from rmctl.controllers.kinds.alert.news import (
     MAX_REPORTED,
     after_message,
     covered_by,
+    fold_into_groups,
     key,
     news_for,
     with_clearing,
@@ -68,15 +70,17 @@ class AlertController:
             return Decision(cancel=_unwanted(view, ()))
         now = whole_milliseconds(facts.now)
         watched = _watched(view.problems, resource.spec.after, now)
-        due = [one for at, one in watched if now >= at][:MAX_REPORTED]
+        due = _with_causes([one for at, one in watched if now >= at][:MAX_REPORTED], view.problems)
+        current = [problem for _, problem in watched]
         known = {one.to: one for one in resource.status.deliveries}
         deliveries, effects, sending, number = [], [], [], resource.status.messages
         for label, destination in {one.label: one for one in resource.spec.to}.items():
             delivery = known.get(label) or Delivery(to=label)
-            delivery = with_clearing(with_outcome(delivery, view.last_message(delivery)), view.problems, now)
+            delivery = with_clearing(with_outcome(delivery, view.last_message(delivery)), view.problems, current, now)
             effect = None
             if not view.is_sending(delivery):
-                delivery, effect = _next_message(resource, destination, delivery, due, number + 1, now)
+                delivery, reportable = fold_into_groups(delivery, resource.spec, due, view.problems, now)
+                delivery, effect = _next_message(resource, destination, delivery, reportable, number + 1, now)
             if effect is not None:
                 number += 1
                 effects.append(effect)
@@ -113,6 +117,17 @@ def _watched(problems: Sequence[Problem], after: Mapping[str, float], now: float
     watched = [(one.since + seconds, one) for seconds, one in delays if seconds is not None]
     imminent = {key(one) for at, one in watched if at <= now + POLL_SECONDS}
     return [(at, one) for at, one in watched if imminent.isdisjoint(covered_by(one))]
+
+
+def _with_causes(due: Sequence[Problem], problems: Sequence[Problem]) -> list[Problem]:
+    """Explain each outage by its first failing job, whose own problems get no further message."""
+    causes = {group: f"{jobs[0].ref}: {jobs[0].message}" for group, jobs in failing_jobs(problems).items()}
+    return [
+        problem._replace(unready=causes.get(group_of(problem), problem.unready))
+        if problem.condition == OUTAGE
+        else problem
+        for problem in due
+    ]
 
 
 def _next_message(

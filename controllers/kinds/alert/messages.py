@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.kinds.alert.groups import OUTAGE, leading
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.alert import ReportedProblem
+from rmctl.resources.records.messages import scoped
 from rmctl.resources.records.problem import Problem
 
 LISTED = 10
@@ -24,13 +26,14 @@ def message_of(
 ) -> Document:
     """Subject, text and items of a message. `lasting` were reported before, `ended` are over.
 
-    A message without problems is a test.
+    The subject and the text name one problem per group, and the items all of them. Without problems it is a test.
     """
-    subject = _subject(fresh, lasting, ended)
+    new, repeated, over = leading(fresh), leading(lasting), _first_per_group(ended)
+    subject = _subject(new, repeated, over)
     sections = (
-        _section("", [_line(one) for one in fresh]),
-        _section("Still there:", [_line(one) for one in lasting]),
-        _section("Over:", [_ended_line(one) for one in ended]),
+        _section("", [_line(problem) for problem in new], _list_command(new)),
+        _section("Still there:", [_line(problem) for problem in repeated], _list_command(repeated)),
+        _section("Over:", [_ended_line(record) for record in over]),
     )
     text = "\n\n".join("\n".join(lines) for lines in sections if lines)
     items = [
@@ -38,6 +41,13 @@ def message_of(
         *({"state": "over", "resource": one.resource, "condition": one.condition} for one in ended[:LISTED]),
     ]
     return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST, "items": items}
+
+
+def _first_per_group(ended: Sequence[ReportedProblem]) -> list[ReportedProblem]:
+    groups: dict[str, ReportedProblem] = {}
+    for record in ended:
+        groups.setdefault(record.group or record.uid, record)
+    return list(groups.values())
 
 
 def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequence[ReportedProblem]) -> str:
@@ -53,17 +63,27 @@ def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequen
     return ", ".join(words for words, found in parts if found)
 
 
-def _section(title: str, lines: list[str]) -> list[str]:
+def _list_command(problems: Sequence[Problem]) -> str:
+    projects = {problem.ref.project for problem in problems} - {""}
+    command = "rmctl get resources --problems"
+    return f"{command} -A" if len(projects) > 1 else scoped(command, min(projects, default=""))
+
+
+def _section(title: str, lines: list[str], command: str = "") -> list[str]:
     if not lines:
         return []
-    more = [f"- and {len(lines) - LISTED} more: rmctl get resources --problems"] if len(lines) > LISTED else []
+    hint = f": {command}" if command else ""
+    more = [f"- and {len(lines) - LISTED} more{hint}"] if len(lines) > LISTED else []
     return [*([title] if title else []), *lines[:LISTED], *more]
 
 
 def _line(one: Problem) -> str:
     name, words = name_of(one), one.message or one.reason
-    if one.unready not in words:
-        words = one.unready if words in one.unready else f"{words.rstrip('.')}; {one.unready}"
+    if words in one.unready:
+        words = one.unready
+    elif one.condition == OUTAGE and one.unready:  # every other condition states its own cause
+        words = f"{words.rstrip('.')}; {one.unready}"
+    words = scoped(words, one.ref.project)
     return f"- {name} since {rfc3339(float(int(one.since)))}: {words}\n  rmctl why {_target(one)}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of, is_escalation
 from rmctl.controllers.kinds.alert.messages import name_of
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.alert import AlertSpec, Delivery, ReportedProblem
@@ -54,30 +55,75 @@ def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
     return delivery.model_copy(update={"problem": record.error or delivery.problem})
 
 
-def with_clearing(delivery: Delivery, problems: Sequence[Problem], now: float) -> Delivery:
-    """Start the resolve delay of each reported problem that has cleared, and reset it for each that is back."""
-    current = set(map(key, problems))
-    reported = tuple(
-        one.model_copy(update={"cleared_at": None if key(one) in current else one.cleared_at or now})
-        for one in delivery.reported
+def with_clearing(delivery: Delivery, problems: Sequence[Problem], watched: Sequence[Problem], now: float) -> Delivery:
+    """Start the resolve delay of each reported problem that has cleared, and reset it for each that is back.
+
+    A problem stays open while its group has a watched one. An outage does not, so that the next one is reported.
+    """
+    current = {key(problem): problem for problem in problems}
+    active_groups = set(map(group_of, watched))
+    reported = []
+    for record in delivery.reported:
+        problem = current.get(key(record))
+        group = record.group or ("" if problem is None else group_of(problem))  # older releases stored no group
+        is_open = problem is not None or (group in active_groups and record.condition != OUTAGE)
+        cleared_at = None if is_open else record.cleared_at or now
+        reported.append(record.model_copy(update={"group": group, "cleared_at": cleared_at}))
+    return delivery.model_copy(update={"reported": tuple(reported)})
+
+
+def fold_into_groups(
+    delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], problems: Sequence[Problem], now: float
+) -> tuple[Delivery, list[Problem]]:
+    """Drop the due problems that only add to a failure that the destination has been told about.
+
+    If that failure has to be repeated, they join its incident instead, since the first problem may no longer exist.
+    """
+    reported = {key(record): record for record in delivery.reported}
+    uids = {record.uid for record in delivery.reported}
+    latest = {record.group: record for record in sorted(delivery.reported, key=lambda record: record.sent_at)}
+    jobs = failing_jobs(problems)
+    remaining = []
+    for problem in due:
+        group = group_of(problem)
+        record = latest.get(group)
+        if record is None or key(problem) in reported or is_escalation(problem, jobs.get(group, ()), uids):
+            remaining.append(problem)
+        elif (record.undelivered or _needs_reminder(record, spec, now)) and len(reported) < MAX_REPORTED:
+            joined = _record(problem, record.message, record.sent_at)
+            reported[key(problem)] = joined.model_copy(update={"undelivered": record.undelivered})
+            remaining.append(problem)
+    return delivery.model_copy(update={"reported": tuple(reported.values())}), remaining
+
+
+def _needs_reminder(record: ReportedProblem, spec: AlertSpec, now: float) -> bool:
+    return spec.repeat_hours > 0 and now >= record.sent_at + spec.repeat_hours * HOUR
+
+
+def _record(problem: Problem, message: int, sent_at: float) -> ReportedProblem:
+    return ReportedProblem(
+        uid=problem.uid,
+        resource=name_of(problem),
+        condition=problem.condition,
+        group=group_of(problem),
+        since=problem.since,
+        sent_at=sent_at,
+        message=message,
     )
-    return delivery.model_copy(update={"reported": reported})
 
 
 def news_for(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: float) -> News:
     reported = {key(one): one for one in delivery.reported}
-    told = {key(one) for one in delivery.reported if not one.undelivered}
-    repeat_seconds = spec.repeat_hours * HOUR
     fresh, lasting, capacity = [], [], MAX_REPORTED - len(reported)
     for problem in due:
         last = reported.get(key(problem))
         if last is None:
-            if capacity > 0 and told.isdisjoint(covered_by(problem)):  # the covering problem may be flapping
+            if capacity > 0:
                 fresh.append(problem)
                 capacity -= 1
         elif last.undelivered:
             fresh.append(problem)
-        elif repeat_seconds and now >= last.sent_at + repeat_seconds:
+        elif _needs_reminder(last, spec, now):
             lasting.append(problem)
     cleared_by = now - spec.resolve_after_seconds
     ended = [one for one in delivery.reported if one.cleared_at is not None and one.cleared_at <= cleared_by]
@@ -89,15 +135,8 @@ def after_message(delivery: Delivery, news: News, number: int, generation: int, 
     ended = set(map(key, news.ended))
     reported = {key(one): one for one in delivery.reported if key(one) not in ended}
     for problem in (*news.fresh, *news.lasting):
-        first = reported.get(key(problem))
-        reported[key(problem)] = ReportedProblem(
-            uid=problem.uid,
-            resource=name_of(problem),
-            condition=problem.condition,
-            since=problem.since if first is None else first.since,
-            sent_at=now,
-            message=number if first is None else first.message,
-        )
+        first = reported.get(key(problem)) or _record(problem, number, now)
+        reported[key(problem)] = first.model_copy(update={"sent_at": now, "cleared_at": None, "undelivered": False})
     return delivery.model_copy(
         update={
             "generation": generation,

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.api.http.pages.index import Line, Lines
-from rmctl.api.http.pages.render import HOME, address, scoped
+from rmctl.api.http.pages.render import HOME, address
 from rmctl.api.http.summary import VERBS
+from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import stored_kind
 
 MOST_CAUSES = 12

@@ -1,0 +1,52 @@
+"""Groups the conditions that describe one failure, such as a job's crash loop and the outage of its bundle."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from rmctl.resources.labels import SCHEDULE_LABEL
+from rmctl.resources.records.problem import Problem
+
+OUTAGE = "Available"
+PRECEDENCE = {OUTAGE: 0, "Stalled": 1}
+"""The conditions that best describe their group. All others follow."""
+COLLATERAL_REASONS = ("Broken", "Stopping")
+"""Reasons of jobs that are down only because another job broke their bundle."""
+
+
+def group_of(problem: Problem) -> str:
+    """The same for a bundle or node service and its jobs.
+
+    Cron jobs and violations of a resilience policy are separate: they neither cause an outage nor result from one.
+    """
+    if problem.condition == "ResilienceDegraded" and problem.reason != "BackupNotRunning":
+        return f"{problem.uid}/resilience"
+    if problem.ref.kind == "job" and problem.owner is not None and SCHEDULE_LABEL not in problem.labels:
+        return problem.owner
+    return problem.uid
+
+
+def leading(problems: Iterable[Problem]) -> list[Problem]:
+    """The problem that stands for each group, in the order in which the groups first appear."""
+    groups = defaultdict(list)
+    for problem in problems:
+        groups[group_of(problem)].append(problem)
+    return [
+        min(members, key=lambda member: PRECEDENCE.get(member.condition, len(PRECEDENCE)))
+        for members in groups.values()
+    ]
+
+
+def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]:
+    """The Ready problems of the jobs that may be causing an outage, by group."""
+    jobs = defaultdict(list)
+    for problem in problems:
+        if (problem.ref.kind, problem.condition) == ("job", "Ready") and problem.reason not in COLLATERAL_REASONS:
+            jobs[group_of(problem)].append(problem)
+    return jobs
+
+
+def is_escalation(problem: Problem, jobs: Sequence[Problem], reported_uids: Collection[str]) -> bool:
+    """Whether this is an outage that the group's reported problems do not explain. `jobs` are its failing jobs."""
+    return problem.condition == OUTAGE and not (jobs and all(job.uid in reported_uids for job in jobs))

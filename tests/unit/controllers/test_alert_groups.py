@@ -1,0 +1,134 @@
+"""The conditions of a bundle and its jobs are one problem: one message, one incident, and one resolve."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from rmctl.resources.labels import SCHEDULE_LABEL
+from rmctl.resources.names import Ref
+from rmctl.resources.records.problem import Problem
+from tests.support.alert_stage import CHAT, OPS, Watch
+
+PAGER = CHAT | {"format": "pagerduty"}
+DAY = 24 * 3600
+
+
+@pytest.fixture
+def watch() -> Watch:
+    """An alert with a mail and a PagerDuty destination, after its test messages."""
+    watch = Watch(OPS, PAGER)
+    watch.run()
+    return watch.after(100)
+
+
+def job_problem(watch: Watch, name: str, condition: str, reason: str, *, cron: bool = False) -> None:
+    """Replaces the problems of a job of the bundle `site`."""
+    ref, labels = Ref("job", f"site.primary.{name}", "default"), {SCHEDULE_LABEL: "true"} if cron else {}
+    watch.over(ref.name)
+    watch.problems += [
+        Problem(ref, f"j-{name}", type_, why, "exit 1", watch.now, labels, owner="u-site")
+        for type_, why in {"Ready": "NotReady", condition: reason}.items()
+    ]
+
+
+def notifications(watch: Watch, minutes: int = 20) -> tuple[list[str], list[str]]:
+    """The mail subjects and the PagerDuty events of the next minutes."""
+    requests = [effect.request for _ in range(minutes * 2) for effect in watch.after(30).run()]
+    events = [event for request in requests for event in request.get("events", ())]
+    return (
+        [request["subject"].removeprefix("rmctl: ") for request in requests if "subject" in request],
+        [f"{event['action']} {event['key'].rpartition('/')[2]}" for event in events],
+    )
+
+
+def break_bundle(watch: Watch) -> None:
+    job_problem(watch, "web", "Stalled", "RestartCeiling")
+    job_problem(watch, "cache", "Ready", "Broken")
+    watch.problem("site")
+    watch.problem("site", "Stalled", reason="RestartCeiling")
+
+
+def test_a_job_that_crashes_until_it_breaks_its_bundle_is_one_problem(watch):
+    job_problem(watch, "web", "CrashLooping", "RepeatedExit")
+    assert notifications(watch) == (["job/site/primary/web RepeatedExit"], ["trigger 4"])
+    break_bundle(watch)
+    assert notifications(watch) == ([], [])
+    assert notifications(watch.after(DAY)) == (["1 still there"], ["trigger 4"])
+    watch.problems.clear()
+    assert notifications(watch) == (["over: job/site/primary/web CrashLooping"], ["resolve 4"])
+
+
+def test_an_unschedulable_job_is_one_problem_whose_message_has_the_cause(watch):
+    job_problem(watch, "web", "Unschedulable", "NoFit")
+    watch.problem("site")
+    mail, _ = watch.after(30).run()
+    assert mail.request["text"].endswith(": no copy runs; job/site/primary/web: exit 1\n  rmctl why bundle/site")
+    assert notifications(watch) == ([], [])
+    watch.problems.clear()
+    assert notifications(watch) == (["over: bundle/site Available"], ["resolve 4"])
+
+
+def test_an_outage_is_reported_if_the_known_problem_does_not_explain_it(watch):
+    job_problem(watch, "web-2", "Unschedulable", "NoFit")
+    assert notifications(watch) == (["job/site/primary/web-2 NoFit"], ["trigger 4"])
+    job_problem(watch, "web", "Ready", "NodeSilent")
+    watch.problem("site")
+    assert notifications(watch) == (["bundle/site NoCopyRunning"], ["trigger 6"])
+    watch.over("site")
+    watch.over("site.primary.web")
+    assert notifications(watch) == (["over: bundle/site Available"], ["resolve 6"])
+
+
+def test_a_problem_that_outlasts_an_outage_is_reported_afterwards(watch):
+    job_problem(watch, "web-2", "Unschedulable", "NoFit")
+    watch.problem("site")
+    notifications(watch)
+    watch.over("site")
+    assert notifications(watch) == (
+        ["over: bundle/site Available", "job/site/primary/web-2 NoFit"],
+        ["resolve 4", "trigger 8"],
+    )
+
+
+def test_cron_jobs_and_policy_violations_hide_no_other_problem(watch):
+    watch.problem("site", "ResilienceDegraded", reason="SameAz")
+    subjects, _ = notifications(watch)
+    for name, cron in (("backup", True), ("report", True), ("web", False)):
+        job_problem(watch, name, "Stalled", "InvalidSpec", cron=cron)
+        subjects += notifications(watch)[0]
+    jobs = [f"job/site/primary/{name} InvalidSpec" for name in ("backup", "report", "web")]
+    assert subjects == ["bundle/site SameAz", *jobs]
+
+
+def test_an_undelivered_problem_is_repeated_in_its_current_state_under_the_same_key(watch):
+    job_problem(watch, "web", "CrashLooping", "RepeatedExit")
+    for effect in watch.after(30).run():
+        watch.records[effect.key] = watch.record(effect, "rejected", "gave up after an hour")
+    break_bundle(watch)
+    assert notifications(watch.after(3600)) == (["bundle/site NoCopyRunning"], ["trigger 4"])
+
+
+def test_a_problem_that_was_stored_without_a_group_gets_one(watch):
+    job_problem(watch, "web", "CrashLooping", "RepeatedExit")
+    notifications(watch)
+    stored = watch.alert.status.model_dump(exclude={"deliveries": {"__all__": {"reported": {"__all__": {"group"}}}}})
+    watch.alert = replace(watch.alert, status=watch.alert.status.model_validate(stored, by_name=True))
+    watch.run()
+    break_bundle(watch)
+    assert notifications(watch) == ([], [])
+
+
+def test_the_text_states_the_cause_once_and_its_commands_name_the_project(watch):
+    for number in range(11):
+        message, unready = "web: exit 1. Fix it, then `rmctl restart bundle/b`", "is broken by web: exit 1"
+        ref = Ref("bundle", f"b{number}", "shop")
+        watch.problems.append(Problem(ref, ref.name, "Stalled", "RestartCeiling", message, 0.0, {}, unready))
+    mail, _ = watch.run()
+    lines = mail.request["text"].splitlines()
+    assert [*lines[:2], lines[-1]] == [
+        "- shop: bundle/b0 since 1970-01-01T00:00:00Z: web: exit 1. Fix it, then `rmctl -n shop restart bundle/b`",
+        "  rmctl why bundle/b0 -n shop",
+        "- and 1 more: rmctl -n shop get resources --problems",
+    ]
