@@ -20,6 +20,8 @@ from rmctl.resources.names import JobKey, job_key
 
 RESERVATION_ORDER = 40
 """Before bundles, which may run in them."""
+BUNDLES_PER_SELECTOR = 64
+"""The server's limit on the values of one expression."""
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
 
 
@@ -70,8 +72,11 @@ def select_targets(session: Session, kind: KindName, selector: str) -> list[Targ
 def select_jobs(session: Session, selector: str) -> list[JobKey]:
     """The jobs that match, or else those of the bundles that match, since jobs do not inherit a bundle's labels."""
     items = _select(session, JOB, selector)
-    if not items and (bundles := {name(bundle) for bundle in _select(session, BUNDLE, selector)}):
-        items = [job for job in fetch_all(session, JOB).items if spec(job).get("bundle") in bundles]
+    if not items:
+        bundles = [name(bundle) for bundle in _select(session, BUNDLE, selector)]
+        for start in range(0, len(bundles), BUNDLES_PER_SELECTOR):
+            names = ",".join(bundles[start : start + BUNDLES_PER_SELECTOR])
+            items += _select(session, JOB, f"rmctl/bundle in ({names})")
     if not items:
         say(f"no jobs or bundles match {selector} in project {session.project}")
     return sorted(key for item in items if (key := job_key(item["metadata"]["name"])) is not None)
