@@ -25,7 +25,7 @@ from rmctl.api.http.pages.routes import refused
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
-from rmctl.store.auth import api_tokens
+from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.auth.api_tokens import Purpose
 from rmctl.store.db.transaction import Tx
 from rmctl.store.queue import hashed
@@ -66,7 +66,10 @@ class AuthMiddleware:
         async def send_with_version(message: Message) -> None:
             if message["type"] == "http.response.start":
                 self._metrics.count(scope["method"], message["status"])
-                message = {**message, "headers": [*message["headers"], (b"rmctl-version", version)]}
+                headers = [*message["headers"], (b"rmctl-version", version)]
+                if (caller := scope["state"].get("caller")) is not None and caller.is_limited:
+                    headers.append((b"rmctl-limited", b"true"))
+                message = {**message, "headers": headers}
             await stream.send(message)
 
         try:
@@ -112,7 +115,10 @@ class AuthMiddleware:
         if await self._threads.read(lambda tx: session.find_caller(tx, session.session_cookie(scope))) is not None:
             return session.without_token(scope)
         self._refused_requests.record_unknown(scope["method"], scope["path"])
-        message = "this login link has expired or has been used"
+        if await self._threads.read(lambda tx: credentials.has_lost_parent(tx, token)):
+            message = "this login link is no longer valid: the token or certificate that created it was replaced"
+        else:
+            message = "this login link has expired, has been used, or was revoked"
         return self._refuse(scope, Problem(401, "Unauthorized", message, hint="rmctl open"))
 
     def _refuse(self, scope: Scope, problem: Problem) -> Response:

@@ -76,6 +76,8 @@ class Client:
         self.access = access
         self._kept: HTTPConnection | None = None
         self.outcome = ""  # of the last write, such as `unchanged`
+        self.is_limited = False
+        """Whether the server has said that the token is limited to projects."""
         self.printed_warnings: set[str] = set()
         """Shared by the clients of one command, so that each warning is printed once."""
 
@@ -316,6 +318,7 @@ class Client:
                 self.printed_warnings.add(text)
                 warn(text.partition('"')[2].rstrip('"').replace('\\"', '"') or text)
         self.outcome = response.headers.get("Rmctl-Outcome", "")
+        self.is_limited = "Rmctl-Limited" in response.headers
         server = response.headers.get(VERSION_HEADER)
         if server is not None and _compatible_version(server) != _compatible_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))

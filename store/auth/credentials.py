@@ -18,9 +18,19 @@ _spend = prepared(update(table).where(table.c.hash == bindparam("b_hash"), table
 def find_valid(tx: Tx, digest: str) -> Any:
     """The row with this hash, or None if the credential or its parent is unknown, spent or expired."""
     row = tx.execute(_find, {"h": digest}).first()
-    if row is None or row.spent_at is not None or (row.expires_at is not None and row.expires_at <= tx.now):
+    if row is None or not _is_live(tx, row):
         return None
     return row if row.parent is None or find_valid(tx, row.parent) is not None else None
+
+
+def has_lost_parent(tx: Tx, raw: str) -> bool:
+    """Whether a credential is invalid only because its parent is."""
+    row = tx.execute(_find, {"h": hashed(raw)}).first()
+    return row is not None and _is_live(tx, row) and row.parent is not None and find_valid(tx, row.parent) is None
+
+
+def _is_live(tx: Tx, row: Any) -> bool:
+    return row.spent_at is None and (row.expires_at is None or row.expires_at > tx.now)
 
 
 def expiry(tx: Tx, ttl: float, parent: str | None) -> float:

@@ -59,7 +59,9 @@ def test_links_sessions_and_join_tokens_end_with_their_token(served, browser, en
     else:
         assert served.client.delete(f"{API}/tokens/users/ana").is_success
     assert are_valid() == (False, False, False)
-    assert browser.get(unused["path"]).status_code == 401
+    refusal = browser.get(unused["path"])
+    cause = "the token or certificate that created it was replaced" if end == "replace" else "or was revoked"
+    assert (refusal.status_code, cause in refusal.text) == (401, True)
 
 
 def test_a_derived_credential_reports_the_expiry_of_its_parent(served, browser):
