@@ -6,22 +6,24 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import BUNDLE, TEMPLATE
+from rmctl.cli.client.kinds import BUNDLE, POOL, TEMPLATE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.tables import lines
-from rmctl.cli.views.wire import Document, metadata, namespace, spec
+from rmctl.cli.views.wire import Document, metadata, namespace, spec, title
 from rmctl.resources.canonical_json import without
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS, over_template, pool_of, service_entry
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
 from rmctl.resources.kinds.node_service import PROJECT
+from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.merge import without_nulls
 from rmctl.resources.registry import BY_NAME
 
 DEFAULT = "default"
 NOT_FOUND = 404
+RESTART_LIMIT = "maxRestartsPerHour"
 Row = tuple[str, Any, str]
 """The path of a value, the value, and its source. The source is empty for a value of the spec itself."""
 
@@ -56,12 +58,14 @@ def _own_rows(specs: Specs, *left_out: str) -> list[Row]:
 
 
 def _bundle_rows(session: Session, bundle: Document, specs: Specs) -> list[Row]:
-    rows = _own_rows(specs, "jobs")
+    rows, pool = _own_rows(specs, "jobs"), _find_pool(session, pool_of(BUNDLE.name, specs.given))
     for index, entry in enumerate(specs.given["jobs"]):
         root, name = f"spec.jobs[{index}]", entry.get("template") or entry["jobName"]
         template = _find_spec(session, TEMPLATE.name, name, namespace(bundle))
         source = _entry_source(root, entry, _inherited(root, entry, template), name)
-        rows += [(path, value, source(path)) for path, value in leaves(_whole_entry(entry, template), root)]
+        whole = _whole_entry(entry, template)
+        entry_rows = [(path, value, source(path)) for path, value in leaves(whole, root)]
+        rows += _with_restart_limit(_with_template(entry_rows, root, name, template), root, whole, pool)
     return rows
 
 
@@ -72,7 +76,8 @@ def _service_rows(session: Session, service: Document, specs: Specs) -> list[Row
     source = _entry_source(root, specs.given["job"], _inherited(root, entry, template), name)
     shown = {*specs.whole["job"], *template}
     job = {field: value for field, value in _whole_entry(entry, template).items() if field in shown}
-    return _own_rows(specs, "job") + [(path, value, source(path)) for path, value in leaves(job, root)]
+    rows = [(path, value, source(path)) for path, value in leaves(job, root)]
+    return _own_rows(specs, "job") + _with_template(rows, root, name, template)
 
 
 def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
@@ -99,10 +104,36 @@ def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
         of_template = path in inherited if file is None else parsed.files[file].template is not None
         return f"template/{name}" if of_template else f"{kind}/{parsed.bundle}"
 
-    return [(path, value, source(path)) for path, value in leaves(specs.whole, "spec")]
+    rows = [(path, value, source(path)) for path, value in leaves(specs.whole, "spec")]
+    if parsed.node_service:  # restarted without a limit
+        return rows
+    return _with_restart_limit(rows, "spec", specs.whole, _find_pool(session, parsed.pool))
 
 
 ROWS = {"bundle": _bundle_rows, "node-service": _service_rows, "job": _job_rows}
+
+
+def _with_template(rows: list[Row], root: str, name: str, template: Document) -> list[Row]:
+    """An entry that names no template uses the one with its own name, if that exists."""
+    return _filled(rows, (f"{root}.template", name, DEFAULT)) if template else rows
+
+
+def _with_restart_limit(rows: list[Row], root: str, job: Document, pool: Document) -> list[Row]:
+    """A job without its own limit gets that of its pool, unless it is never restarted."""
+    on_failure = job["requirements"]["onRuntimeFailure"]
+    if on_failure == "drop":
+        return rows
+    policy = (spec(pool).get("failurePolicies") or {}).get(on_failure) or {}
+    limit = next((part[RESTART_LIMIT] for part in (policy, spec(pool)) if part.get(RESTART_LIMIT) is not None), None)
+    path = f"{root}.requirements.{RESTART_LIMIT}"
+    if limit is None:
+        return _filled(rows, (path, PoolSpec.model_fields["max_restarts_per_hour"].default, DEFAULT))
+    return _filled(rows, (path, limit, title(pool)))
+
+
+def _filled(rows: list[Row], filled: Row) -> list[Row]:
+    """Replaces the row with the same path, if it has no value."""
+    return [filled if row[:2] == (filled[0], None) else row for row in rows]
 
 
 def _whole_entry(entry: Document, template: Document) -> Document:
@@ -126,14 +157,23 @@ def _entry_source(root: str, given: Document, inherited: set[str], template: str
 
 def _find_spec(session: Session, kind: str, name: str, project: str) -> Document:
     """The applied fields of a resource's spec; empty if it does not exist."""
-    target = Target(session.kind(kind), name)
+    found = _find(session, Target(session.kind(kind), name), project)
+    return _specs(kind, spec(found)).given if found and metadata(found).get("deletionTimestamp") is None else {}
+
+
+def _find_pool(session: Session, name: str) -> Document:
+    """Not validated, since a limited token gets only part of its spec."""
+    return _find(session, Target(POOL, name), "")
+
+
+def _find(session: Session, target: Target, project: str) -> Document:
+    """Empty if the resource does not exist."""
     try:
-        found = session.client.get(paths.item(target, project or session.project))
+        return session.client.get(paths.item(target, project or session.project))
     except ServerRefused as error:
         if error.code != NOT_FOUND:
             raise
         return {}
-    return _specs(kind, spec(found)).given if metadata(found).get("deletionTimestamp") is None else {}
 
 
 def leaves(value: Any, path: str) -> list[tuple[str, Any]]:

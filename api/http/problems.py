@@ -120,8 +120,9 @@ def stale(ref: Ref, have: int, now: int | None, *, hint: str = "") -> Problem:
     return conflict(ref, f"changed since you read it (have {have}, now {'deleted' if now is None else now})", hint=hint)
 
 
-def being_deleted(ref: Ref, since: float) -> Problem:
-    return conflict(ref, f"is being deleted since {rfc3339(float(int(since)))}")
+def being_deleted(ref: Ref, since: float, cause: str = "", *, hint: str = "") -> Problem:
+    message = f"is being deleted since {rfc3339(float(int(since)))}"
+    return conflict(ref, f"{message}: {cause}" if cause else message, hint=hint)
 
 
 def forbidden(ref: Ref, message: str, *, hint: str = "") -> Problem:

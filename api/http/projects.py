@@ -41,7 +41,10 @@ SHARED_KINDS: Mapping[str, Fields] = {
     "pool": _fields(
         "apiVersion kind",
         metadata=_METADATA,
-        spec=_fields("ranking disconnect", tiers=_fields("name kind scaleOut packingStrategy maxNodes")),
+        spec=_fields(
+            "ranking disconnect maxRestartsPerHour failurePolicies",
+            tiers=_fields("name kind scaleOut packingStrategy maxNodes"),
+        ),
         status=_fields(
             "observedGeneration nodeCount usedCapacityFraction claimedCapacity totalCapacity waitingJobs",
             tiers=_fields("name nodes prospective maxNodes freeCapacity"),

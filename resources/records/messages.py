@@ -27,3 +27,8 @@ NOT_READY = "it is not ready there yet"
 def scoped(text: str, project: str) -> str:
     """A text whose commands name the project, unless it is the default one."""
     return text if project in ("", "default") else re.sub(r"(^|`)rmctl ", rf"\1rmctl -n {project} ", text)
+
+
+def ask_administrator(command: str) -> str:
+    """The hint for a command that a token limited to projects may not run."""
+    return f"ask a fleet administrator to run {command}"

@@ -137,3 +137,34 @@ def test_a_node_service_gets_the_same_defaults(rmctl: Rmctl) -> None:
             ["avoidSpare", "default"],
             ["[sleep, 1000]", "template/ship"],
         ]
+
+
+def test_effective_values_include_the_implicit_template_and_the_restart_limit_of_the_pool(rmctl: Rmctl) -> None:
+    pool = read(rmctl, "pool/default")["spec"] | {"maxRestartsPerHour": 9}
+    rmctl(
+        "apply",
+        manifest=a_manifest("pool", "strict", **pool, failurePolicies={"preferSpare": {"maxRestartsPerHour": 0}}),
+    )
+    rmctl("apply", manifest=a_manifest("template", "idle", command=["true"]))
+    for name, pool_name, requirements, expected in (
+        ("plain", "default", {}, ["6", "default"]),
+        ("pooled", "strict", {}, ["9", "pool/strict"]),
+        ("policy", "strict", {"onRuntimeFailure": "preferSpare"}, ["0", "pool/strict"]),
+    ):
+        entry = {"jobName": "idle", "startMode": "manual", "requirements": requirements}
+        rmctl("apply", "--wait", manifest=a_manifest("bundle", name, pool=pool_name, jobs=[entry]))
+        job = f"job/{name}/primary/idle"
+        assert effective(rmctl, f"bundle/{name}", ".template", ".maxRestartsPerHour") == [["idle", "default"], expected]
+        assert effective(rmctl, job, ".maxRestartsPerHour") == [expected]
+        assert read(rmctl, job)["status"]["restarts"]["ceiling"] == int(expected[0])
+
+
+def test_deleting_a_template_warns_only_if_it_is_in_use(rmctl: Rmctl) -> None:
+    for name in ("used", "unused"):
+        rmctl("apply", manifest=a_manifest("template", name, command=["true"]))
+    rmctl("apply", "--wait", manifest=a_manifest("bundle", "user", jobs=[{"jobName": "used", "startMode": "manual"}]))
+    assert "warning" not in rmctl("delete", "template/unused").err
+    for options in (("--dry-run", "server"), ()):
+        assert "warning: template/used is used by bundle/user: " in rmctl("delete", "template/used", *options).err
+    rmctl("undo", "template/used")
+    assert read(rmctl, "template/used")["spec"] == {"command": ["true"]}

@@ -14,7 +14,7 @@ from rmctl.api.http.large_applies import list_warnings, turn_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import limits, lists, patches, tables, watches, writes
+from rmctl.api.http.resources import deletions, limits, lists, patches, tables, watches, writes
 from rmctl.api.http.resources.references import References, warn_of_lost_volumes
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
@@ -194,9 +194,10 @@ class ResourceRoutes:
             was, now = writes.delete(tx, ref, uid=preconditions.get("uid"), resource_version=version)
             if not was.deleting:
                 audit.record_write(tx, caller, was, "deleted")
+            in_use = deletions.warn_of_template_users(tx, was, caller)
             if now is None:
-                return deletion_status(was), ()
-            return show(tx, now), (*pause_warnings(tx), *warn_of_lost_volumes(tx, now))
+                return deletion_status(was), in_use
+            return show(tx, now), (*pause_warnings(tx), *warn_of_lost_volumes(tx, now), *in_use)
 
         document, warnings = await self._threads.write(delete_and_audit, dry_run=dry_run)
         return messages.json_response(document, warnings=warnings)

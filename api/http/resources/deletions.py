@@ -1,0 +1,46 @@
+"""Messages about deletions: why one is blocking a write, and which resources still use a deleted template."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rmctl.api.http.explain.next_steps import OUT_OF_REACH, given_up
+from rmctl.api.http.problems import Problem, being_deleted
+from rmctl.api.http.services import Caller
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import Ref, shown
+from rmctl.resources.records.messages import ask_administrator, scoped
+from rmctl.resources.resource import Resource
+from rmctl.store import resources, template_users
+from rmctl.store.db.transaction import Tx
+
+Stored = Resource[Any, Any]
+MAX_NAMED_USERS = 5
+
+
+def still_deleting(tx: Tx, resource: Stored, caller: Caller) -> Problem:
+    """The 409 for a write to a resource that is being deleted, with what the deletion is waiting for."""
+    ref, since = resource.ref, resource.deletion_timestamp
+    assert since is not None
+    for job in resources.children(tx, resource.uid):
+        node = resources.find(tx, Ref("node", job.status.node)) if isinstance(job, Job) and job.status.node else None
+        if node is not None and node.status.phase in OUT_OF_REACH and not node.status.given_up:
+            cause = f"{job.ref} cannot be stopped while node {node.name} is {node.status.phase}"
+            command = given_up(node.name)
+            return being_deleted(ref, since, cause, hint=ask_administrator(command) if caller.is_limited else command)
+    return being_deleted(ref, since, hint=f"rmctl wait {shown(ref.kind, resource.key)} --for=delete")
+
+
+def warn_of_template_users(tx: Tx, deleted: Stored, caller: Caller) -> tuple[str, ...]:
+    """A warning if the deleted resource is a template that bundles or node services use."""
+    if deleted.ref.kind != "template":
+        return ()
+    refs = (ref for ref in template_users.find(tx, deleted.ref) if ref.kind != "node" and caller.sees(ref.project))
+    users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
+    if not users:
+        return ()
+    more = f" and {len(users) - MAX_NAMED_USERS} more" if len(users) > MAX_NAMED_USERS else ""
+    named = ", ".join(users[:MAX_NAMED_USERS]) + more
+    consequence = "jobs that require it cannot be updated, and the others restart without its fields"
+    restore = scoped(f"`rmctl undo {deleted.ref}` restores it", deleted.project)
+    return (f"{deleted.ref} is used by {named}: {consequence}; {restore}",)
