@@ -14,7 +14,6 @@ from rmctl.api.http.problems import (
     Cause,
     Problem,
     already_exists,
-    being_deleted,
     conflict,
     forbidden,
     invalid,
@@ -22,7 +21,7 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import field_ownership, migrations, rules
+from rmctl.api.http.resources import deletions, field_ownership, migrations, rules
 from rmctl.api.http.resources.references import (
     UNINTERRUPTED,
     Interrupted,
@@ -97,8 +96,7 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     """Raises a problem; AlreadyExists if the name is taken."""
     live = resources.find(tx, submission.ref)
     if live is not None:
-        since = live.deletion_timestamp
-        raise already_exists(live.ref) if since is None else being_deleted(live.ref, since)
+        raise deletions.still_deleting(tx, live, options.caller) if live.deleting else already_exists(live.ref)
     warnings = rules.ignored_fields(None, submission)
     warnings += [
         f"metadata.{name} is ignored when a resource is created"
@@ -262,7 +260,7 @@ def _store(
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     moved = live is None or not merge.same(live.document, spec)
     if live is not None and live.deletion_timestamp is not None and not (moved and ref.kind == "bundle"):
-        raise being_deleted(ref, live.deletion_timestamp)
+        raise deletions.still_deleting(tx, live, options.caller)
     checked = _Checked(spec)
     errors = rules.system_label_errors(live, labels)
     if moved:
