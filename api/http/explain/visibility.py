@@ -1,0 +1,51 @@
+"""Filters an explanation for a caller that is limited to projects. `why` and the web pages both pass through here."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import get_args
+
+from rmctl.api.http.projects import SHARED_KINDS
+from rmctl.resources.kinds.drain import DrainJobState
+from rmctl.resources.records.messages import ask_administrator
+from rmctl.resources.registry import kind_named
+
+Row = Sequence[str] | str
+FLEET_VERBS = frozenset({"node", "drain", "evict", "interrupt", "cordon", "uncordon", "doctor", "audit"})
+READING_VERBS = ("get", "describe")
+
+
+def visible_row(row: Row) -> Row:
+    """Of a fleet-wide resource such as a drain, only the name: its reason and progress concern other projects too.
+
+    A drain's entry for the caller's own job is kept.
+    """
+    if isinstance(row, str):
+        text, separator, arguments = row.rpartition(": rmctl ")
+        is_suggestion = bool(separator) and not row.startswith("| ")  # job output is never changed
+        return f"{text}: {permitted_step(f'rmctl {arguments}')}" if is_suggestion else row
+    if len(row) < 2 or _fleet_kind(row[0]) in (None, *SHARED_KINDS) or row[1] in get_args(DrainJobState):
+        return row
+    return row[:1]
+
+
+def permitted_step(command: str) -> str:
+    """The command, its closest permitted equivalent, or the advice to ask someone who may run it."""
+    match command.split():
+        case ["rmctl", "why", target] if _fleet_kind(target) in SHARED_KINDS:
+            return f"rmctl describe {target}"
+        case ["rmctl", verb, target, *_] if verb in READING_VERBS and _fleet_kind(target) in SHARED_KINDS:
+            return command
+        case ["rmctl", verb, *words] if verb in FLEET_VERBS or [verb, *words] == ["resume", "server"]:
+            return ask_administrator(command)
+        case ["rmctl", _, target, *_] if _fleet_kind(target):
+            return ask_administrator(command)
+        case _:
+            return command
+
+
+def _fleet_kind(word: str) -> str | None:
+    """The kind of KIND/NAME, if it is fleet-wide."""
+    name, slash, _ = word.partition("/")
+    kind = kind_named(name) if slash and word.count("/") == 1 else None
+    return None if kind is None or kind.namespaced else kind.name
