@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, summary
-from rmctl.api.http.explain import history, machines, moves, next_steps
+from rmctl.api.http.explain import history, machines, moves, next_steps, visibility
 from rmctl.api.http.large_applies import turn_notice
 from rmctl.api.http.resources.endpoints import ROOT, ref_of
 from rmctl.api.http.resources.logs import select_tail
@@ -66,6 +66,10 @@ class Reasons(NamedTuple):
     sentence: str
     sections: tuple[Section, ...]
     steps: tuple[str, ...]
+
+    def for_limited_caller(self) -> Reasons:
+        sections = (Section(title, tuple(map(visibility.visible_row, rows))) for title, rows in self.sections)
+        return Reasons(self.sentence, tuple(sections), tuple(dict.fromkeys(map(visibility.permitted_step, self.steps))))
 
 
 Findings = tuple[list[Section], tuple[str, ...]]
@@ -390,6 +394,8 @@ class Why:
             return why(tx, resource, self._services.explain(tx, resource))
 
         reasons = await self._threads.read(read)
+        if messages.caller(request).is_limited:
+            reasons = reasons.for_limited_caller()
         return messages.json_response(
             {
                 "kind": "Why",

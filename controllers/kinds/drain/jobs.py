@@ -126,7 +126,7 @@ def migration_for(drain: Drain, seen: JobSeen) -> Apply:
     tries = (hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2))
     strategy = spec.strategies.get(name, spec.strategy)
     forced = {"force": True} if spec.force or drain.status.force else {}
-    reason = f"{drain.ref}: {spec.reason}" if spec.reason else str(drain.ref)
+    reason = str(drain.ref)  # the job's project can read this, and the drain's own reason may concern other projects
     return Apply(
         Ref("migration", next(one for one in tries if one not in names), job.project),
         {"job": name, **({} if strategy is None else {"strategy": strategy}), **forced, "reason": reason},

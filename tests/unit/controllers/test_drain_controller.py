@@ -104,7 +104,7 @@ def ready(decision: Decision) -> tuple[str, str]:
 def test_every_job_gets_a_migration_with_its_strategy() -> None:
     drain = a_drain(strategy="overlap", strategies={"b/primary/db": "handover"}, reason="new kernel")
     first = decide(drain, a_view(here(a_job("web")), here(a_job("db"))))
-    reason = "drain/a: new kernel"
+    reason = "drain/a"
     assert asked(first) == [
         {"job": "b/primary/web", "strategy": "overlap", "reason": reason},
         {"job": "b/primary/db", "strategy": "handover", "reason": reason},
@@ -254,7 +254,7 @@ def test_a_job_whose_other_copy_is_down_stays_unless_the_drain_is_forced_or_leav
     assert (asked(kept), told(kept)) == ([], [("b/primary/web", "stuck", reason)])
     assert len(asked(decide(a_drain(strategy="overlap"), a_view(alone)))) == 1
     (forced,) = asked(decide(a_drain(force=True, reason="the disk fails"), a_view(alone)))
-    assert (forced["force"], forced["reason"]) == (True, "drain/a: the disk fails")
+    assert (forced["force"], forced["reason"]) == (True, "drain/a")
 
 
 @pytest.mark.req("F253", "F254")
