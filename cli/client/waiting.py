@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -16,6 +16,7 @@ from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, Ready, condition, holds, is_behind, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_duration
+from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
 BLOCKING = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
@@ -45,6 +46,7 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
     """The documents as they reached the goal, without deleted ones. Raises TimedOut, NotWell and ServerRefused."""
     progress = open_progress(live=not session.flags.output)
     waiting = Wait(targets, goal, session.project, progress)
+    waiting.is_limited = session.client.is_limited
     try:
         with progress, closing(watch_all(session, waiting.topics(), Deadline(seconds))) as changes:
             for change in changes:
@@ -69,6 +71,7 @@ class Wait:
         self.seen: dict[tuple[str, str, str], Document] = {}
         self.listed: set[tuple[str, str, str]] = set()
         self.reached: list[Document] = []
+        self.is_limited = False
 
     def _key(self, target: Target) -> tuple[str, str, str]:
         project = (target.project or self.default_project) if target.kind.namespaced else ""
@@ -156,7 +159,7 @@ class Wait:
         if state.reason == "-" or (state.reason == "Deleting" and not state.message):
             return
         message = f": {state.message}" if state.message else ""
-        self.progress.update(title(document), f"{state.reason}{message}{_way_out(document)}")
+        self.progress.update(title(document), f"{state.reason}{message}{_way_out(document, self.is_limited)}")
 
     def _refuse_stalled(self, document: Document) -> None:
         found = stalled(document)
@@ -175,13 +178,14 @@ class Wait:
         return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{why}", hint=hint)
 
 
-def _way_out(document: Document) -> str:
+def _way_out(document: Document, is_limited: bool) -> str:
     """The command for a job whose pool has no nodes, or whose deletion waits for a silent node."""
     state, node = ready(document), status(document).get("node")
+    advise: Callable[[str], str] = ask_administrator if is_limited else str
     if state.reason == "NoFit" and state.message.endswith(EMPTY_POOL):
-        return f". Next: rmctl node join NAME --pool {document['spec']['pool']}"
+        return ". Next: " + advise(f"rmctl node join NAME --pool {document['spec']['pool']}")
     waits = state.reason == "Deleting" and SILENT_NODE in state.message and GIVE_UP_NODE not in state.message
-    return f"; if the node will not come back: {GIVE_UP_NODE} {node}" if waits and node else ""
+    return f"; if the node will not come back: {advise(f'{GIVE_UP_NODE} {node}')}" if waits and node else ""
 
 
 def _is_blocking(state: Ready) -> bool:

@@ -78,3 +78,12 @@ def test_the_list_of_one_project_says_nothing_about_another() -> None:
     wait = Wait([Target(BUNDLE, "hello"), Target(BUNDLE, "channel", "shop")], Gone(), "default")
     wait.take(Change("SYNCED", "bundle", project="default"))
     assert [target.name for target in wait.open.values()] == ["channel"]
+
+
+def test_a_limited_token_is_told_who_can_add_a_node(capsys: pytest.CaptureFixture[str]) -> None:
+    wait = waited(READY)
+    wait.is_limited = True
+    wait.take(of_job(*NO_NODES))
+    assert capsys.readouterr().err.endswith(
+        "Next: ask a fleet administrator to run rmctl node join NAME --pool local\n"
+    )
