@@ -141,7 +141,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, *, effec
         from rmctl.cli.effective import effective_lines
 
         _section("Spec (with defaults and sources)", effective_lines(session, document), safe_already=True)
-    out(safe(session.scope_commands(f"Next: {_next(document)}")))
+    if target.kind.namespaced or not session.client.is_limited:  # a limited token can only read nodes and pools
+        out(safe(session.scope_commands(f"Next: {_next(document)}")))
 
 
 def _section(heading: str, found: list[str], *, safe_already: bool = False) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Annotated, Any
 
 import typer
@@ -44,6 +45,9 @@ def top(
     header, cells = {NODE.name: (NODES, _node), POOL.name: (POOLS, _pool), JOB.name: (JOBS, _job)}[kind.name]
     if kind is JOB:
         found = _placed(found)
+    counts_own_jobs = kind is NODE and session.client.is_limited
+    if counts_own_jobs:
+        found = _with_visible_jobs(session, found)
     order = sorted(found, key=lambda item: (-_claimed(item), title(item)))
     rows = [cells(item) for item in order]
     if all_projects and kind.namespaced:
@@ -53,9 +57,19 @@ def top(
         out_lines(lines(rows if no_headers else [header, *rows]))
     else:
         say(f"no {kind.plural}")
+    if rows and counts_own_jobs:
+        say("JOBS counts only the jobs in your projects; the other columns include all projects")
     if kind.namespaced and not all_projects and on_terminal():
         report_others(len(_placed(fetch_all(session, kind, elsewhere(session), ALL_PROJECTS).items)))
     return 0
+
+
+def _with_visible_jobs(session: Session, nodes: list[Document]) -> list[Document]:
+    """The server omits a node's job list for a limited token, so it is rebuilt from the token's own jobs."""
+    jobs = defaultdict(list)
+    for job in _placed(fetch_all(session, JOB, project=ALL_PROJECTS).items):
+        jobs[status(job)["node"]].append(title(job))
+    return [{**node, "status": {**status(node), "jobs": jobs[metadata(node)["name"]]}} for node in nodes]
 
 
 def _placed(jobs: list[Document]) -> list[Document]:

@@ -154,6 +154,8 @@ def detail(
     name = shown(resource.ref.kind, resource.key)
     tiers = fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
     reasons = why(tx, resource, explanation, _explain_pool(lines, resource) if isinstance(resource, Pool) else None)
+    if lines.limited_to is not None:
+        reasons = reasons.for_limited_caller()
     owned = sorted(resources.children(tx, resource.uid), key=lambda child: (child.ref.kind, child.name))
     projects = _projects_of_jobs(lines, resource)
     elsewhere = (*SHOWN_IN_FULL, "Jobs") if owned else SHOWN_IN_FULL

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.causes import MOST_CAUSES, Cause, causes, headline
 from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
@@ -92,13 +93,14 @@ def overview(tx: Tx, lines: Lines) -> Overview:
     """Of all projects that the reader may see."""
     found, pause = causes(lines, tx.now), pause_notice(tx)
     sentence, lead, step = _first_line(lines, found)
+    step = RESUME if pause else step
     pools = fleet_rooms.of_pools(tx)
     figures = _figures(lines, pools, fleet_rooms.prices(tx))
     return Overview(
         sentence,
         lead,
         pause,
-        RESUME if pause else step,
+        step if lines.limited_to is None else permitted_step(step),
         found[:MOST_CAUSES],
         max(0, len(found) - MOST_CAUSES),
         figures if lines.limited_to is None else figures[:1],  # only the first is not about the fleet

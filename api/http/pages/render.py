@@ -16,10 +16,11 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined, pass_context
 from markupsafe import Markup, escape
 from starlette.responses import Response
 
+from rmctl.api.http import roles
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.messages import scoped
-from rmctl.resources.registry import BY_NAME
+from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
 
 FOLDER = Path(__file__).parent
 POLICY = (
@@ -122,6 +123,7 @@ def _templates() -> Environment:
         "instant": _instant,
         "log_address": log_address,
         "marked": marked,
+        "may_open": _may_open,
         "scoped": scoped,
         "money": "{:,.2f}".format,
     }
@@ -131,6 +133,20 @@ def _templates() -> Environment:
 @pass_context
 def _age(context: Any, at: float) -> str:
     return format_age(context["now"] - at)
+
+
+@pass_context
+def _may_open(context: Any, href: str) -> bool:
+    """Whether the reader may follow a link. Fleet-wide pages are closed to tokens that are limited to projects."""
+    caller = context["caller"]
+    if caller is None or not caller.is_limited:
+        return True
+    path = href.partition("?")[0]
+    if path in roles.PERMISSIONS:
+        return roles.need(path, "GET").reach is not roles.Reach.FLEET
+    word = path.removeprefix(f"{HOME}/").partition("/")[0]
+    kind = kind_named(word) or kind_of_plural(word)
+    return kind is None or kind.namespaced
 
 
 def _instant(at: float) -> str:

@@ -296,6 +296,7 @@ def refused(request: Request, problem: Problem, server: ServerInfo) -> Response:
         return messages.error_response(problem)
     words: dict[str, Any] = {"code": problem.code, "message": problem.message, "hint": problem.hint}
     words["search"] = dict(request.query_params) if isinstance(problem, BadSearch) else None
+    words["caller"] = request.scope.get("state", {}).get("caller")
     return render.response(render.render("refused", server=server, is_live=False, **words), {}, problem.code)
 
 
