@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.api.http.explain.next_steps import OUT_OF_REACH, given_up
 from rmctl.api.http.problems import Problem, being_deleted
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.job import Job
@@ -24,9 +23,9 @@ def still_deleting(tx: Tx, resource: Stored, caller: Caller) -> Problem:
     assert since is not None
     for job in resources.children(tx, resource.uid):
         node = resources.find(tx, Ref("node", job.status.node)) if isinstance(job, Job) and job.status.node else None
-        if node is not None and node.status.phase in OUT_OF_REACH and not node.status.given_up:
+        if node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up:
             cause = f"{job.ref} cannot be stopped while node {node.name} is {node.status.phase}"
-            command = given_up(node.name)
+            command = f"rmctl node lost {node.name}   # if it will not come back"
             return being_deleted(ref, since, cause, hint=ask_administrator(command) if caller.is_limited else command)
     return being_deleted(ref, since, hint=f"rmctl wait {shown(ref.kind, resource.key)} --for=delete")
 
