@@ -21,6 +21,7 @@ from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, people
+from rmctl.resources.records.messages import scoped
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -66,7 +67,7 @@ class Acting:
         if refused:
             return await self._ask(request, action, target, refused)
         try:
-            done = render.scoped(await action.do(request, target, form), target.project)
+            done = scoped(await action.do(request, target, form), target.project)
         except Problem as problem:
             return await self._ask(request, action, target, problem.message)
         mark = "&" if "?" in target.page else "?"

@@ -17,7 +17,7 @@ Stored = Resource[Any, Any]
 MAX_NAMED_USERS = 5
 
 
-def still_deleting(tx: Tx, resource: Stored, caller: Caller) -> Problem:
+def still_deleting(tx: Tx, resource: Stored, caller: Caller | None) -> Problem:
     """The 409 for a write to a resource that is being deleted, with what the deletion is waiting for."""
     ref, since = resource.ref, resource.deletion_timestamp
     assert since is not None
@@ -26,7 +26,8 @@ def still_deleting(tx: Tx, resource: Stored, caller: Caller) -> Problem:
         if node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up:
             cause = f"{job.ref} cannot be stopped while node {node.name} is {node.status.phase}"
             command = f"rmctl node lost {node.name}   # if it will not come back"
-            return being_deleted(ref, since, cause, hint=ask_administrator(command) if caller.is_limited else command)
+            is_limited = caller is not None and caller.is_limited
+            return being_deleted(ref, since, cause, hint=ask_administrator(command) if is_limited else command)
     return being_deleted(ref, since, hint=f"rmctl wait {shown(ref.kind, resource.key)} --for=delete")
 
 
