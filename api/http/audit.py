@@ -11,6 +11,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
+from rmctl.api.http.undo_guarding import guard_rollout
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.resource import Resource
@@ -48,7 +49,7 @@ def record_write(
     spec_moved: bool = True,
     repeats: int | None = None,
 ) -> None:
-    """Record a write, and the generation that it made in the history of the resource.
+    """Record a write, and the generation that it made in the history of the resource, with its undo guard.
 
     `outcome` is created, configured, deleted or unchanged; an unchanged resource is not recorded. `repeats` is the
     generation that an undo went back to.
@@ -67,6 +68,8 @@ def record_write(
     record(tx, resource.ref, resource.uid, verb, by=caller.name)
     if spec_moved and outcome != "deleted":
         generations.record(tx, resource, caller.name, repeats)
+        if outcome == "configured" and repeats is None:
+            guard_rollout(tx, caller, resource)
 
 
 def read_reason(body: Any, *, required: bool = True) -> str:

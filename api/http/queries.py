@@ -34,6 +34,8 @@ class WriteOptions:
     validation: Validation = "Strict"
     caller: Caller | None = None
     """None for writes that the server makes itself. Routes get their options from `endpoints.write_options`."""
+    undo_timeout_seconds: float | None = None
+    """Set for a batch that the server undoes unless it is ready within this time."""
     memo: Memo = field(default_factory=Memo, compare=False)
 
 

@@ -14,6 +14,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.operations.reconcile import action_paths
+from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, limits, writes
@@ -24,6 +25,7 @@ from rmctl.api.http.resources.references import References, warn_of_empty_volume
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
+from rmctl.api.http.undo_guarding import NOT_UNDONE, undone_fields
 from rmctl.controllers.expansion import template_names
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.differences import differences
@@ -36,15 +38,13 @@ from rmctl.resources.registry import kind_named
 from rmctl.resources.resource import Resource
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.specs import generations, managed_fields
+from rmctl.store.specs import generations, managed_fields, undo_guards
 from rmctl.store.specs.generations import Deleted, Generation
 
 Stored = Resource[Any, Any]
 KEYS = ("resources", "dryRun")
 ITEM_KEYS = ("kind", "name", "project", "to", "from")
 MAX_RESOURCES = 5000
-NOT_UNDONE = ("restartedAt",)
-"""Fields of a spec that ask for something once. An undo leaves them as they are."""
 
 
 @dataclass(frozen=True)
@@ -79,6 +79,7 @@ class UndoRoutes:
     def routes(self) -> list[Route]:
         return [
             Route(f"{ROOT}/undo", self.undo, methods=["POST"]),
+            Route(f"{ROOT}/undo/guards/{{id}}", self.guard, methods=["GET"]),
             *(Route(path, self.history, methods=["GET"]) for path in action_paths("history")),
         ]
 
@@ -99,7 +100,7 @@ class UndoRoutes:
             else:
                 answer = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
             for (step, written), item in zip(done, answer["items"], strict=True):
-                item |= {"repeats": step.target.number, "generation": written.resource.generation}
+                item |= _generations(step, written)
             texts = [batch.about(written.resource.ref, text) for written in results for text in written.warnings]
             return {"apiVersion": "rmctl/v1", **answer}, (*pause_warnings(tx), *texts)
 
@@ -109,9 +110,36 @@ class UndoRoutes:
         answer, warnings = await self._threads.write(undo, dry_run=dry_run, rehearse=rehearse)
         return messages.json_response(answer, warnings=warnings)
 
+    async def guard(self, request: Request) -> Response:
+        guard_id, caller = printable(request.path_params["id"]), messages.caller(request)
+        return messages.json_response(await self._threads.read(lambda tx: guard_document(tx, guard_id, caller)))
+
     async def history(self, request: Request) -> Response:
         ref = ref_of(request)
         return messages.json_response(await self._threads.read(lambda tx: history_document(tx, ref)))
+
+
+def result_of(step: Step, written: writes.Written) -> Document:
+    return batch.result_document(written) | _generations(step, written)
+
+
+def _generations(step: Step, written: writes.Written) -> Document:
+    return {"repeats": step.target.number, "generation": written.resource.generation}
+
+
+def guard_document(tx: Tx, guard_id: str, caller: Caller) -> Document:
+    """The outcome of a guard, or what it is waiting for. Raises a 404 problem."""
+    guard = undo_guards.find(tx, guard_id)
+    if guard is None or not all(caller.sees(member.ref.project) for member in guard.members):
+        raise Problem(404, "NotFound", f'undo guard "{guard_id}" not found; an outcome is retained for one day')
+    document: Document = {"kind": "UndoGuard", "apiVersion": "rmctl/v1", "id": guard.id}
+    if guard.outcome is not None:
+        return document | guard.outcome.model_dump(mode="json", exclude_defaults=True)
+    verdict = verdict_of(tx, guard)
+    if not isinstance(verdict, Wait):
+        return document | {"state": "settling"}
+    state = "paused" if verdict.suspended == "Canary" else "watching"
+    return document | {"state": state, "suspended": verdict.suspended is not None, "message": verdict.message}
 
 
 def read_wishes(body: Any) -> tuple[list[Wish], bool]:
@@ -231,17 +259,13 @@ def _newest_ready(live: Stored, known: Sequence[Generation]) -> Generation:
     earlier = [generation for generation in known if generation.number < live.generation]
     if not earlier:
         raise conflict(live.ref, "has no earlier generation")
-    now = _undone_fields(live.document)
+    now = undone_fields(live.document)
     for generation in earlier:
         ready = generation.ready_at is not None and generation.undone_at is None
-        if ready and not same(_undone_fields(generation.document), now):
+        if ready and not same(undone_fields(generation.document), now):
             return generation
     hint = f"rmctl history {live.ref}, then rmctl undo {live.ref} --to GENERATION"
     raise conflict(live.ref, "no other generation became ready and was not undone", hint=hint)
-
-
-def _undone_fields(spec: Document) -> Document:
-    return {key: value for key, value in spec.items() if key not in NOT_UNDONE}
 
 
 def _set_back(tx: Tx, step: Step, options: WriteOptions, caller: Caller, lookups: References) -> writes.Written:
@@ -283,7 +307,7 @@ def _replace(tx: Tx, live: Stored, target: Generation, options: WriteOptions, lo
     if field_ownership.LAST_APPLIED in annotations and any(applied):
         annotations[field_ownership.LAST_APPLIED] = next(filter(None, applied))
     desired = {
-        "spec": {**_undone_fields(target.document), **once},
+        "spec": {**undone_fields(target.document), **once},
         "labels": dict(live.labels),
         "annotations": annotations,
     }
@@ -300,7 +324,7 @@ def _replace(tx: Tx, live: Stored, target: Generation, options: WriteOptions, lo
 def _owned_again(now: Document, then: Document, annotations: Document) -> Document:
     """The fields of a manager: those of the spec as they were then, labels and annotations as they are now."""
     once = {key: value for key, value in now.get("spec", {}).items() if key in NOT_UNDONE}
-    spec = {**_undone_fields(then.get("spec", {})), **once}
+    spec = {**undone_fields(then.get("spec", {})), **once}
     kept = {part: value for part, value in now.items() if part != "spec"}
     if field_ownership.LAST_APPLIED in kept.get("annotations", {}):
         text = annotations[field_ownership.LAST_APPLIED]

@@ -1,0 +1,142 @@
+"""Judges an open undo guard by the state of its members."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from rmctl.controllers.template_rollouts import stage_of
+from rmctl.resources import conditions
+from rmctl.resources.conditions import Condition
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.node_service import PROJECT, NodeService
+from rmctl.resources.kinds.rollout import SuspensionReason
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.names import Ref, shown
+from rmctl.resources.resource import Resource
+from rmctl.store import resources, template_users
+from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import generations
+from rmctl.store.specs.undo_guards import Guard, Member, Outcome
+
+Stored = Resource[Any, Any]
+HALTED = "RolloutFailed"
+
+
+@dataclass(frozen=True)
+class Observed:
+    member: Member
+    live: Stored | None
+    """None if it was deleted, or is being deleted."""
+    stale: bool = False
+    """Its conditions are about an earlier generation of its template."""
+    suspension: SuspensionReason | None = None
+
+
+@dataclass(frozen=True)
+class Wait:
+    message: str
+    suspended: SuspensionReason | None = None
+    """Set if no member is waiting for anything but a permit or a promotion. The timeout is not running then."""
+
+
+@dataclass(frozen=True)
+class Undo:
+    failure: str
+    culprit: str
+
+
+Verdict = Wait | Undo | Outcome
+
+
+def verdict_of(tx: Tx, guard: Guard) -> Verdict:
+    observed = [_observe(tx, member) for member in guard.members]
+    own = observed[0].live if guard.timeout_seconds is None else None
+    if own is not None and own.generation == guard.members[0].generation and generations.origin(tx, own).guarded:
+        return Wait("the guard of its apply decides first")
+    return judge(guard, observed, tx.now)
+
+
+def _observe(tx: Tx, member: Member) -> Observed:
+    live = resources.find(tx, member.ref)
+    if live is None or live.uid != member.uid or live.deleting:
+        return Observed(member, None)
+    return Observed(member, live, _is_stale(tx, live), _suspension(tx, live))
+
+
+def _is_stale(tx: Tx, resource: Stored) -> bool:
+    used = resource.status.templates if isinstance(resource, Bundle | NodeService) else {}
+    templates = (resources.find(tx, Ref("template", name, resource.project or PROJECT)) for name in used)
+    return any(template is not None and template.generation != used[template.name] for template in templates)
+
+
+def _suspension(tx: Tx, resource: Stored) -> SuspensionReason | None:
+    """A template is suspended if all of the rollouts that it is waiting for are."""
+    if resource.status.observed_generation != resource.generation:
+        return None
+    if isinstance(resource, Bundle | NodeService):
+        suspended = resource.status.rollout.suspended
+        return None if suspended is None or _is_stale(tx, resource) else suspended.reason
+    if not isinstance(resource, Template) or _is_ready(resource):
+        return None
+    users = [resources.find(tx, ref) for ref in template_users.find(tx, resource.ref)]
+    owners = [user for user in users if isinstance(user, Bundle | NodeService)]
+    return _common(_suspension(tx, owner) for owner in owners if stage_of(owner, resource) != "done")
+
+
+def _common(suspensions: Iterable[SuspensionReason | None]) -> SuspensionReason | None:
+    """None if any is None. A wait for a permit ends by itself, so it takes precedence over a pause."""
+    reasons = set(suspensions)
+    return None if None in reasons or not reasons else "Busy" if "Busy" in reasons else "Canary"
+
+
+def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
+    """The first match wins: a later change by somebody else, a stall, readiness, a suspension, the timeout."""
+    refusal = next(filter(None, map(_superseded, observed)), None)
+    if refusal is not None:
+        return Outcome(state="superseded", refusal=refusal)
+    present = [(state.live, state) for state in observed if state.live is not None]
+    for live, state in present:
+        stall = None if state.stale else _current(live, "Stalled")
+        if stall is not None and stall.status == "True" and (guard.deadline is not None or stall.reason == HALTED):
+            return Undo(f"{_name(live)} is stalled ({stall.reason}): {stall.message}", _name(live))
+    unready = [(live, state.suspension) for live, state in present if state.stale or not _is_ready(live)]
+    if not unready:
+        return Outcome(state="ready")
+    suspended = _common(suspension for _, suspension in unready)
+    awaited = next(live for live, suspension in unready if suspension == suspended)
+    if suspended is None and guard.deadline is not None and (guard.suspended_at or now) >= guard.deadline:
+        timeout = format_duration(guard.timeout_seconds or 0)
+        return Undo(f"{_name(awaited)} has not reached Ready after {timeout}{_why(awaited)}", _name(awaited))
+    return Wait(f"waiting for {_name(awaited)}{_why(awaited)}", suspended)
+
+
+def _superseded(state: Observed) -> str | None:
+    member, live = state.member, state.live
+    if not member.changed:
+        return None
+    if live is None:
+        return f"{shown(member.ref.kind, member.ref.name)} has been deleted"
+    if live.generation != member.generation:
+        return f"{_name(live)} has been changed again, and is at generation {live.generation}"
+    return None
+
+
+def _current(resource: Stored, type_: str) -> Condition | None:
+    condition = conditions.find(resource.status.conditions, type_)
+    return condition if condition is not None and condition.observed_generation == resource.generation else None
+
+
+def _is_ready(resource: Stored) -> bool:
+    return generations.ready_since(resource) is not None
+
+
+def _why(resource: Stored) -> str:
+    ready = _current(resource, "Ready")
+    return "" if ready is None else f": {', '.join(filter(None, (ready.reason, ready.message)))}"
+
+
+def _name(resource: Stored) -> str:
+    return shown(resource.ref.kind, resource.key)

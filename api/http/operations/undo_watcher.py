@@ -1,0 +1,155 @@
+"""The server task that watches open undo guards, and undoes the changes that fail.
+
+It lives in the API because an undo is an ordinary write: admission, field ownership and the audit log all apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import structlog
+
+from rmctl.api.http.operations.undo import Wish, result_of, undo_all
+from rmctl.api.http.operations.undo_verdict import Undo, Verdict, Wait, verdict_of
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.services import Caller, Services
+from rmctl.api.http.threads import Threads, changed_within
+from rmctl.resources.canonical_json import without
+from rmctl.resources.records.event import Event
+from rmctl.store import events
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import ResourceWritten
+from rmctl.store.specs import generations, undo_guards
+from rmctl.store.specs.undo_guards import Guard, Outcome
+
+log = structlog.get_logger("rmctl.undo")
+POLL_SECONDS = 0.25
+IDLE_POLL_SECONDS = 60.0
+"""Covers a guard whose notification another server never delivered."""
+ERROR_BACKOFF_SECONDS = 2.0
+REST_PER_READ_SECOND = 10
+"""Guards with thousands of members must not occupy a CPU."""
+TRANSIENT_CODES = (429, 500, 503, 504)
+
+
+class UndoWatcher:
+    """Every server runs one. A verdict is carried out in the transaction that ends its guard, and so exactly once."""
+
+    def __init__(self, services: Services, threads: Threads) -> None:
+        self._services = services
+        self._threads = threads
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        written = asyncio.Event()
+        self._services.store.subscribe(partial(_wake, asyncio.get_running_loop(), written))
+        while True:
+            written.clear()
+            try:
+                rest = await self.settle_all()
+            except Exception as error:  # noqa: BLE001  the guards are stored, so the next round continues
+                log.warning("cannot read the undo guards; retrying", error=str(error))
+                rest = ERROR_BACKOFF_SECONDS
+            await (changed_within(written, IDLE_POLL_SECONDS) if rest is None else asyncio.sleep(rest))
+
+    async def settle_all(self) -> float | None:
+        """Returns the seconds until the next round; None if no guard is open."""
+        started = time.monotonic()
+        verdicts = await self._threads.read(_open_verdicts)
+        rest = max(POLL_SECONDS, (time.monotonic() - started) * REST_PER_READ_SECOND)
+        for guard, verdict in verdicts:
+            try:
+                await self._settle(guard, verdict)
+            except Exception as error:  # noqa: BLE001  one guard must not block the others
+                log.warning("cannot settle an undo guard; retrying", guard=guard.id, error=str(error))
+                rest = max(rest, ERROR_BACKOFF_SECONDS)
+        return rest if verdicts else None
+
+    async def _settle(self, guard: Guard, verdict: Verdict) -> None:
+        if isinstance(verdict, Wait) and not _toggles_timeout(guard, verdict):
+            return
+        write = partial(settle, guard_id=guard.id, options=WriteOptions("rmctl"), criteria=self._services.criteria)
+        try:
+            await self._threads.write(write, rehearse=isinstance(verdict, Undo))
+        except Problem as problem:
+            if problem.code in TRANSIENT_CODES:
+                raise
+            await self._threads.write(partial(_refuse, guard_id=guard.id, refusal=problem.message))
+
+
+def _wake(loop: asyncio.AbstractEventLoop, written: asyncio.Event, notes: Sequence[object]) -> None:
+    """A guard is opened only together with a new generation of a resource that has a history."""
+    for note in notes:
+        if (
+            isinstance(note, ResourceWritten)
+            and note.resource.generation > max(note.resource.status.observed_generation, 1)
+            and note.resource.ref.kind not in generations.WITHOUT_HISTORY
+        ):
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(written.set)
+            return
+
+
+def _open_verdicts(tx: Tx) -> list[tuple[Guard, Verdict]]:
+    return [(guard, verdict_of(tx, guard)) for guard in undo_guards.list_open(tx)]
+
+
+def _toggles_timeout(guard: Guard, wait: Wait) -> bool:
+    return guard.deadline is not None and (wait.suspended is None) != (guard.suspended_at is None)
+
+
+def settle(tx: Tx, guard_id: str, options: WriteOptions, criteria: Sequence[str] = ()) -> None:
+    """Judge a guard again within the write, and act on the verdict. Raises like `undo_all`."""
+    guard = undo_guards.find(tx, guard_id)
+    if guard is None or guard.outcome is not None:
+        return
+    match verdict_of(tx, guard):
+        case Undo() as undo:
+            undo_guards.end(tx, guard, _undo(tx, guard, undo, options, criteria))
+        case Outcome() as outcome:
+            undo_guards.end(tx, guard, outcome)
+        case Wait() as wait if _toggles_timeout(guard, wait):
+            undo_guards.replace(tx, _toggled(guard, tx.now))
+        case Wait():
+            pass
+
+
+def _toggled(guard: Guard, now: float) -> Guard:
+    if guard.suspended_at is None or guard.deadline is None:
+        return guard.model_copy(update={"suspended_at": now})
+    return guard.model_copy(update={"suspended_at": None, "deadline": guard.deadline + now - guard.suspended_at})
+
+
+def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Sequence[str]) -> Outcome:
+    """An apply goes back to the generations that it replaced; a single rollout to the last one that was ready."""
+    caller = Caller(guard.by, "operator", None if guard.projects is None else frozenset(guard.projects))
+    wishes = [
+        Wish(member.ref, None if guard.timeout_seconds is None else member.generation - 1, member.generation)
+        for member in guard.members
+        if member.changed
+    ]
+    _add_events(tx, guard, Event("UndoTriggered", undo.failure, "Warning"))
+    done = undo_all(tx, wishes, replace(options, caller=caller), caller, criteria)
+    items = tuple(without(result_of(step, written), "object") for step, written in done)
+    return Outcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)
+
+
+def _refuse(tx: Tx, guard_id: str, refusal: str) -> None:
+    guard = undo_guards.find(tx, guard_id)
+    undo = None if guard is None or guard.outcome is not None else verdict_of(tx, guard)
+    if guard is not None and isinstance(undo, Undo):
+        _add_events(tx, guard, Event("UndoRefused", f"nothing was undone: {refusal}", "Warning"))
+        outcome = Outcome(state="refused", failure=undo.failure, culprit=undo.culprit, refusal=refusal)
+        undo_guards.end(tx, guard, outcome)
+
+
+def _add_events(tx: Tx, guard: Guard, event: Event) -> None:
+    for member in guard.members:
+        if member.changed:
+            events.add(tx, member.ref, member.uid, event)

@@ -1,0 +1,102 @@
+"""Opens an undo guard in the transaction of the write that it guards."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from rmctl.api.http.problems import bad_request
+from rmctl.api.http.services import Caller
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.merge import same
+from rmctl.resources.model import spelled
+from rmctl.resources.resource import Resource
+from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import generations, undo_guards
+from rmctl.store.specs.undo_guards import Guard, Member
+
+Stored = Resource[Any, Any]
+MAX_TIMEOUT_SECONDS = 366 * 86_400
+NOT_UNDONE = ("restartedAt",)
+"""Fields of a spec that ask for something once. An undo leaves them as they are."""
+
+
+def undone_fields(spec: Document) -> Document:
+    return {key: value for key, value in spec.items() if key not in NOT_UNDONE}
+
+
+def read_undo_timeout(field: object) -> float | None:
+    """The `undoOnFailure` field of a batch. Raises a 400 problem."""
+    match field:
+        case None:
+            return None
+        case {"timeoutSeconds": int() | float() as seconds, **unknown} if not unknown and not isinstance(seconds, bool):
+            if 0 < seconds <= MAX_TIMEOUT_SECONDS:
+                return float(seconds)
+            allowed = f"expected more than 0 and at most {MAX_TIMEOUT_SECONDS}"
+            raise bad_request(f"undoOnFailure.timeoutSeconds: {allowed}, got {spelled(seconds)}")
+        case _:
+            raise bad_request(f'undoOnFailure: expected {{"timeoutSeconds": NUMBER}}, got {spelled(field)}')
+
+
+def guard_rollout(tx: Tx, caller: Caller, resource: Stored) -> None:
+    """Guard the generation that was just written over an earlier one, if it has `onFailure: undo`."""
+    if _undoes_on_failure(resource) and not _is_restart(tx, resource):
+        undo_guards.create(tx, _guard(_rollout_guard_id(resource), caller, [_member(resource, changed=True)]))
+
+
+def guard_batch(
+    tx: Tx, caller: Caller, written: Sequence[tuple[Stored, bool]], timeout_seconds: float | None
+) -> list[str]:
+    """The ids of the guards that decide a batch's fate. With a timeout, one guard is opened for the whole batch.
+
+    `written` tells for each resource whether the batch replaced its spec.
+    """
+    if timeout_seconds is None:
+        ids = (_rollout_guard_id(resource) for resource, changed in written if changed and _undoes_on_failure(resource))
+        return [guard_id for guard_id in ids if undo_guards.find(tx, guard_id) is not None]
+    members = [
+        _member(resource, changed=changed and resource.ref.kind not in generations.WITHOUT_HISTORY)
+        for resource, changed in written
+    ]
+    if not any(member.changed for member in members):
+        return []
+    guard = _guard(tx.new_uuid(), caller, members, timeout_seconds, tx.now + timeout_seconds)
+    undo_guards.create(tx, guard)
+    return [guard.id]
+
+
+def _undoes_on_failure(resource: Stored) -> bool:
+    return isinstance(resource, Bundle | NodeService) and resource.spec.update.on_failure == "undo"
+
+
+def _is_restart(tx: Tx, resource: Stored) -> bool:
+    previous = next((old for old in generations.of(tx, resource.uid) if old.number < resource.generation), None)
+    return previous is not None and same(undone_fields(previous.document), undone_fields(resource.document))
+
+
+def _rollout_guard_id(resource: Stored) -> str:
+    return f"{resource.uid}.{resource.generation}"
+
+
+def _member(resource: Stored, *, changed: bool) -> Member:
+    return Member(ref=resource.ref, uid=resource.uid, generation=resource.generation, changed=changed)
+
+
+def _guard(
+    guard_id: str,
+    caller: Caller,
+    members: Sequence[Member],
+    timeout_seconds: float | None = None,
+    deadline: float | None = None,
+) -> Guard:
+    return Guard(
+        id=guard_id,
+        by=caller.name,
+        projects=None if caller.projects is None else tuple(sorted(caller.projects)),
+        members=tuple(members),
+        timeout_seconds=timeout_seconds,
+        deadline=deadline,
+    )

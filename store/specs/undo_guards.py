@@ -1,0 +1,102 @@
+"""Undo guards: changes that the server watches, and undoes if they fail."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from sqlalchemy import bindparam, delete, insert, select, update
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.model import Frozen
+from rmctl.resources.names import Ref
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import generations
+from rmctl.store.db.tables import undo_guards as table
+from rmctl.store.db.transaction import Tx
+
+RETENTION_SECONDS = 86_400.0
+"""How long a client can still read the outcome."""
+
+
+class Member(Frozen):
+    """A resource that has to become ready."""
+
+    ref: Ref
+    uid: str
+    generation: int
+    changed: bool = False
+    """Whether the guarded write replaced its spec. Only those members are undone."""
+
+
+class Outcome(Frozen):
+    state: Literal["ready", "undone", "refused", "superseded"]
+    failure: str = ""
+    culprit: str = ""
+    """The resource that failed, as KIND/NAME."""
+    refusal: str = ""
+    """Why nothing was undone, or could be."""
+    items: tuple[Document, ...] = ()
+    """The result of the undo for each resource."""
+
+
+class Guard(Frozen):
+    """With a timeout it guards an `apply --undo-on-failure`; without, one rollout with `onFailure: undo`."""
+
+    id: str
+    by: str
+    projects: tuple[str, ...] | None = None
+    """The projects that its author is limited to. The undo may do no more than its author could."""
+    members: tuple[Member, ...]
+    timeout_seconds: float | None = None
+    deadline: float | None = None
+    """Moves forward by the length of each suspension when that ends."""
+    suspended_at: float | None = None
+    outcome: Outcome | None = None
+
+
+_insert = prepared(insert(table))
+_update = prepared(update(table).where(table.c.id == bindparam("b_id")))
+_find = prepared(select(table).where(table.c.id == bindparam("i")))
+_open = prepared(select(table).where(table.c.ended_at.is_(None)).order_by(table.c.id))
+_drop_old = prepared(delete(table).where(table.c.ended_at < bindparam("before")))
+_mark = prepared(
+    update(generations).where(
+        generations.c.uid == bindparam("b_uid"), generations.c.generation == bindparam("b_number")
+    )
+)
+
+
+def create(tx: Tx, guard: Guard) -> None:
+    """The generations of its members must already be recorded."""
+    tx.write(_insert, {"id": guard.id, "document": _text(guard)})
+    for member in guard.members:
+        if member.changed and guard.timeout_seconds is not None:
+            tx.write(_mark, {"b_uid": member.uid, "b_number": member.generation, "guard": guard.id})
+
+
+def replace(tx: Tx, guard: Guard) -> None:
+    tx.write(_update, {"b_id": guard.id, "document": _text(guard)})
+
+
+def end(tx: Tx, guard: Guard, outcome: Outcome) -> None:
+    """Store the outcome, and drop the guards that ended long ago."""
+    tx.write(_update, {"b_id": guard.id, "outcome": outcome.model_dump_json(), "ended_at": tx.now})
+    tx.write(_drop_old, {"before": tx.now - RETENTION_SECONDS})
+
+
+def find(tx: Tx, guard_id: str) -> Guard | None:
+    row = tx.execute(_find, {"i": guard_id}).first()
+    return None if row is None else _read(row)
+
+
+def list_open(tx: Tx) -> tuple[Guard, ...]:
+    return tuple(map(_read, tx.execute(_open).all()))
+
+
+def _text(guard: Guard) -> str:
+    return guard.model_dump_json(exclude={"outcome"})
+
+
+def _read(row: Any) -> Guard:
+    outcome = None if row.outcome is None else Outcome.model_validate_json(row.outcome)
+    return Guard.model_validate_json(row.document).model_copy(update={"outcome": outcome})
