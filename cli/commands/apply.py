@@ -14,7 +14,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
-from rmctl.cli.client.undoing import undo_apply
+from rmctl.cli.client.undoing import await_guards, created_lines
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
@@ -67,7 +67,7 @@ def apply(
         bool, typer.Option(show_default=False, help="overwrite fields that another field manager has set")
     ] = False,
     undo_on_failure: Annotated[
-        bool, typer.Option("--undo-on-failure", help="with --wait: undo the changes if a resource does not get ready")
+        bool, typer.Option("--undo-on-failure", help="with --wait: have the server undo the changes if they fail")
     ] = False,
 ) -> int:
     """Create or update resources from files. If one document is invalid, nothing is stored.
@@ -84,6 +84,7 @@ def apply(
         raise UsageProblem("--undo-on-failure requires --wait, and no --dry-run")
     manifests = load(files, recursive=recursive)
     admission: Document = {}
+    guards: list[str] = []
     if dry_run == "client":
         items = _check_offline(manifests)
     elif dry_run == "server":
@@ -92,7 +93,10 @@ def apply(
         items = answer.get("items", [])
         admission = _admission(answer)
     else:
-        items = send(session, manifests, dry_run=False, force=force_conflicts)
+        body = {"fieldManager": MANAGER, "dryRun": False, "force": force_conflicts}
+        undo = {"undoOnFailure": {"timeoutSeconds": limit}} if undo_on_failure else {}
+        answer = _post(session, paths.BATCH, body | undo, manifests)
+        items, guards = answer.get("items", []), answer.get("undoGuards", [])
     if form in ("json", "yaml"):
         (emit_json if form == "json" else emit_yaml)({"items": items, **admission})
     else:
@@ -100,16 +104,29 @@ def apply(
     for each in admission.get("admission", {}).get("unplaceable", ()):
         warn(f"{_unplaceable(each)} would wait: {each.get('reason')}")
     if wait and not dry_run:
-        try:
-            await_ready(session, [_target(session, item) for item in items], limit)
-        except (Stalled, TimedOut) as failure:
-            if not undo_on_failure:
-                raise
-            undo_apply(session, items)
-            raise Stalled(failure.message, hint=failure.hint) from None
+        _await_apply(session, items, guards, limit, undo_on_failure=undo_on_failure)
     elif not form and not dry_run:
         say(_next_after_apply(session, items))
     return 0
+
+
+def _await_apply(
+    session: Session, items: Sequence[Item], guards: Sequence[str], limit: float, *, undo_on_failure: bool
+) -> None:
+    """Only watches: the server undoes a failed change whether or not this command is still running."""
+    failure: Stalled | TimedOut | None = None
+    try:
+        await_ready(session, [_target(session, item) for item in items], limit)
+    except (Stalled, TimedOut) as error:
+        failure = error
+    try:
+        await_guards(session, guards, failure, whole_apply=undo_on_failure)
+    except (Stalled, TimedOut) as error:
+        if not undo_on_failure:
+            raise
+        for line in created_lines(items):
+            say(session.scope_commands(line))
+        raise Stalled(error.message, hint=error.hint) from None
 
 
 def _admission(answer: Document) -> Document:

@@ -20,6 +20,7 @@ import uvicorn
 from rmctl.api.agents import service
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
+from rmctl.api.http.operations.undo_watcher import UndoWatcher
 from rmctl.api.http.protocol import PeerProtocol
 from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
@@ -170,7 +171,9 @@ class Server:
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, others)
         if self._cluster:
             await asyncio.to_thread(self._cluster.advertise, self._bound_for_agents(), self.agents_socket)
-        app = build(self._services(token, http))
+        services = self._services(token, http)
+        app = build(services)
+        undoing = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
         serving = self._start_http(app, http)
         renewing = asyncio.create_task(self._renew_certificate()) if self._authority else None
         settle_in()
@@ -180,6 +183,7 @@ class Server:
         try:
             await self._stopping.wait()
         finally:
+            undoing.cancel()
             if renewing:
                 renewing.cancel()
             await self._stop(app, serving)

@@ -23,6 +23,7 @@ from rmctl.api.http.resources.references import References
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
+from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.schedule import Schedule
@@ -35,7 +36,7 @@ from rmctl.store.errors import StoreError
 
 T = TypeVar("T")
 MAX_DOCUMENTS = 5000
-KEYS = ("documents", "fieldManager", "force", "dryRun", "project")
+KEYS = ("documents", "fieldManager", "force", "dryRun", "project", "undoOnFailure")
 Refusals = list[tuple[int, Problem]]
 
 
@@ -68,27 +69,35 @@ class BatchRoutes:
         # It can run more than once: first on a draft, if the batch is large, and again after each
         # `Unresolved`, which asks for the answer of a definition file (see `_write_resolved` in threads.py). So it must
         # change nothing but the store. An exception rolls back everything that it wrote, and becomes the response.
-        def apply_and_audit(tx: Tx) -> tuple[list[writes.Written], Foresight | None, tuple[str, ...]]:
+        def apply_and_audit(tx: Tx) -> tuple[list[writes.Written], Foresight | None, tuple[str, ...], list[str]]:
             fleet = copy_fleet(tx, self._services) if asks else None
             written = apply(tx, submissions, options, self._services.criteria)
             for result in written:
                 audit.record_write(tx, caller, result.resource, result.outcome, spec_moved=result.spec_moved)
+            changed = [(result.resource, result.outcome == "configured" and result.spec_moved) for result in written]
             return (
                 written,
                 None if fleet is None else foresee(tx, self._services, fleet, written, caller),
                 pause_warnings(tx),
+                guard_batch(tx, caller, changed, options.undo_timeout_seconds) if not options.dry_run else [],
             )
 
-        written, seen, pause = await self._threads.write(apply_and_audit, dry_run=options.dry_run, rehearse=rehearse)
-        respond = partial(_response, written, seen, pause)
+        written, seen, pause, guards = await self._threads.write(
+            apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
+        )
+        respond = partial(_response, written, seen, pause, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
 
-def _response(written: Sequence[writes.Written], seen: Foresight | None, pause: Sequence[str]) -> Response:
+def _response(
+    written: Sequence[writes.Written], seen: Foresight | None, pause: Sequence[str], guards: list[str]
+) -> Response:
     warnings = [*pause, *(about(result.resource.ref, text) for result in written for text in result.warnings)]
     answer: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
     if seen is not None:
         answer["admission"] = seen.admission
+    if guards:
+        answer["undoGuards"] = guards
     return messages.json_response(answer, warnings=warnings)
 
 
@@ -136,6 +145,7 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
             manager=queries.checked_manager(body.get("fieldManager") or options.manager),
             force=bool(body.get("force")) or options.force,
             dry_run=bool(dry) or options.dry_run,
+            undo_timeout_seconds=read_undo_timeout(body.get("undoOnFailure")),
         ),
         documents,
         project,
