@@ -10,6 +10,7 @@ from pydantic import Field, model_validator
 from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
+from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -40,14 +41,12 @@ class IntraReplicaPlacement(Frozen):
     """Whether the jobs of a replica must share a zone (`hard`), prefer to (`soft`), or ignore zones (`off`)."""
 
 
-class UpdateRule(Frozen):
+class UpdateRule(UpdatePolicy):
     """How a change is rolled out."""
 
     strategy: Literal["backupFirst", "allAtOnce"] = "backupFirst"
     """`backupFirst` updates the backup replica and waits until it is ready before updating the primary; the jobs of an
-    entry with `count` are updated one at a time. `allAtOnce` updates all jobs concurrently."""
-    max_unavailable: Annotated[Int, Field(ge=1, le=10_000)] = 1
-    """The number of jobs per entry that updates, reloads and moves together may take out of service."""
+    entry with `count` are updated in batches. `allAtOnce` updates all jobs concurrently."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout stops if the updated jobs that it is waiting for are not ready within this time."""
 
@@ -148,7 +147,7 @@ class MemberCounts(Frozen):
     """The number of those jobs that are ready."""
 
 
-class Rollout(Frozen):
+class Rollout(RolloutProgress):
     """The progress of the latest change."""
 
     phase: Literal["idle", "backup", "primary", "all", "stopped"] = "idle"
@@ -158,10 +157,6 @@ class Rollout(Frozen):
     """The number of jobs that are running the new spec."""
     total: int = 0
     """The number of jobs that the rollout covers."""
-    since: Instant | None = None
-    """When the rollout began to wait for its current step. `update.readyTimeoutSeconds` counts from this time."""
-    target: str = ""
-    """A digest of the job specs that are being rolled out."""
 
 
 class Broken(Frozen):

@@ -11,7 +11,8 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
-from rmctl.resources.model import Frozen, Int, Text, Timestamp
+from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
+from rmctl.resources.model import Frozen, Int, Number, Text, Timestamp
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import Selector, parse
 
@@ -48,11 +49,12 @@ class ServiceJob(Work):
         return self
 
 
-class Update(Frozen):
+class Update(UpdatePolicy):
     """How a change is rolled out to the nodes."""
 
-    max_unavailable: Annotated[Int, Field(ge=1, le=10_000)] = 1
-    """The number of nodes that are updated concurrently. The next ones follow once these are ready."""
+    ready_timeout_seconds: Annotated[Number, Field(gt=0)] | None = None
+    """The rollout stops if the updated jobs that it is waiting for are not ready within this time. If unset, it waits
+    indefinitely."""
 
 
 class NodeServiceSpec(Spec):
@@ -118,11 +120,9 @@ class WaitingNode(Frozen):
     """Why the job is not running there."""
 
 
-class ServiceRollout(Frozen):
+class ServiceRollout(RolloutProgress):
     """The progress of the latest change."""
 
-    target: str = ""
-    """The fingerprint of the version that is being rolled out."""
     updating: tuple[str, ...] = ()
     """The jobs that were ready before their update and are not ready again yet; all jobs if none was ready."""
     failed: str = ""
