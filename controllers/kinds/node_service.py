@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
-from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected, run_fingerprint
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
 from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.placement_requests import request_for
+from rmctl.controllers.rollout import Member, Version, next_batch
+from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.service_jobs import document_on, expand_service, template_name
 from rmctl.controllers.service_nodes import is_there, selects
+from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.durations import format_duration
-from rmctl.resources.kinds.job import Job, LastExit
+from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
     PROJECT,
@@ -30,10 +34,10 @@ from rmctl.resources.kinds.node_service import (
     job_name_on,
 )
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.rollout import AwaitedJob, Halt, RolloutProgress
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import signal_name
 from rmctl.resources.validation import Invalid
 
 JOBS_FINALIZER = "rmctl/jobs"
@@ -51,6 +55,7 @@ class ServiceView:
     nodes: Sequence[Node] = ()
     jobs: Mapping[str, Job] = field(default_factory=dict)
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
+    template_generations: Mapping[str, int] = field(default_factory=dict)
 
 
 class NodeServiceController:
@@ -70,29 +75,28 @@ class NodeServiceController:
                 nodes.append(node)
         name = template_name(resource.name, resource.spec)
         template = reader.find(Ref("template", name, PROJECT))
+        used = [template] if isinstance(template, Template) and not template.deleting else []
         return ServiceView(
             nodes,
             {job.name: job for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
-            {name: template.spec} if isinstance(template, Template) and not template.deleting else {},
+            {template.name: template.spec for template in used},
+            {template.name: template.generation for template in used},
         )
 
-    def decide(self, resource: NodeService, view: ServiceView, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
-        if resource.deleting:
-            return _deleting(resource, view)
-        finalizers = None if JOBS_FINALIZER in resource.finalizers else (*resource.finalizers, JOBS_FINALIZER)
-        try:
-            made = expand_service(resource.name, resource.spec, view.templates)
-        except Invalid as invalid:
-            return Decision(_with_conditions(resource, resource.status, view, str(invalid)), finalizers=finalizers)
-        plan = _Plan(resource, view, made)
-        status = _with_conditions(resource, plan.status(), view)
-        return Decision(
-            status,
-            finalizers=finalizers,
-            children=plan.children,
-            texts=made.texts if plan.children else {},
-            events=_events(resource, status, view),
-        )
+    def decide(self, resource: NodeService, view: ServiceView, facts: Facts) -> Decision:
+        now = whole_milliseconds(facts.now)
+        decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, now)
+        assert isinstance(decision.status, NodeServiceStatus)
+        return replace(decision, wake=templates_to_wake(resource, decision.status))
+
+
+def _reconcile(service: NodeService, view: ServiceView, now: float) -> Decision:
+    finalizers = None if JOBS_FINALIZER in service.finalizers else (*service.finalizers, JOBS_FINALIZER)
+    try:
+        made = expand_service(service.name, service.spec, view.templates)
+    except Invalid as invalid:
+        return Decision(_with_conditions(service, service.status, view, str(invalid)), finalizers=finalizers)
+    return replace(_roll_out(service, view, made, now), finalizers=finalizers)
 
 
 def _deleting(service: NodeService, view: ServiceView) -> Decision:
@@ -105,99 +109,76 @@ def _deleting(service: NodeService, view: ServiceView) -> Decision:
     return Decision(status, finalizers=tuple(name for name in service.finalizers if name != JOBS_FINALIZER))
 
 
-class _Plan:
-    """What one pass does with the jobs. A job has the version that its label names.
+def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: float) -> Decision:
+    """A job has the version that its label names."""
+    version = version_of(made)
+    nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
+    members = [_member(service, name, node, view.jobs.get(name), version) for name, node in nodes.items()]
+    outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
+    policy = policy_of(service, ((spec, made.spec.model_copy(update={"node": spec.node})) for spec in outdated))
+    batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
+    halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
+    status = service.status.model_copy(
+        update={
+            "rollout": ServiceRollout.of(batch.progress, updating=awaited, failed="" if halt is None else halt.message),
+            "updated": sum(member.state == "ready" for member in members),
+            "needs": _needs(service, made),
+        }
+    )
+    status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
+    written = (*(name for name in nodes if name not in view.jobs), *batch.release)
+    leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
+    children = (*(_job_on(service, nodes[name], made, version) for name in written), *leaving)
+    return Decision(
+        status,
+        children=children,
+        texts=made.texts if children else {},
+        events=_events(service, status, view),
+        requeue_after=None if batch.next_check is None else max(batch.next_check - now, 0.0),
+    )
 
-    Jobs that are down get a new version at once. Nobody waits for them: a broken node must not keep it from the others.
-    """
 
-    def __init__(self, service: NodeService, view: ServiceView, made: Expected) -> None:
-        self.service, self.view, self.made = service, view, made
-        self.version = version_of(made)
-        self.nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
-        present = {name: job for name, job in view.jobs.items() if name in self.nodes and not job.deleting}
-        new = [name for name in self.nodes if name not in view.jobs]
-        old = [name for name, job in present.items() if job.labels.get(VERSION_LABEL) != self.version]
-        last = service.status.rollout
-        begins = last.target != self.version
-        updating = [] if begins else self._still_updating(last.updating, present)
-        failed = "" if begins else last.failed or _first_failure(present[name] for name in updating)
-        down = [] if failed else [name for name in old if not _serves(present[name])]
-        free = 0 if failed else max(service.spec.update.max_unavailable - len(updating), 0)
-        serving = [name for name in old if _serves(present[name])][:free]
-        if begins and not any(map(_serves, present.values())):  # nothing to lose, but it may fail everywhere
-            updating = [*new, *down]
-        if not old and not updating:
-            failed = ""
-        self.rollout = ServiceRollout(target=self.version, updating=(*updating, *serving), failed=failed)
-        self.arrived = sum(_has_arrived(job) for name, job in present.items() if name not in old)
-        leaving = [Delete(job.ref) for name, job in view.jobs.items() if name not in self.nodes and not job.deleting]
-        self.children: tuple[Apply | Delete, ...] = (*map(self._job, (*new, *down, *serving)), *leaving)
+def _member(service: NodeService, name: str, node: Node, job: Job | None, version: str) -> Member:
+    if job is None or job.deleting:
+        member = Member(name, node.name, service.name, "missing")
+    else:
+        member = member_of(job, node.name, service.name, outdated=job.labels.get(VERSION_LABEL) != version)
+    return replace(member, exempt=True) if node.status.phase == "lost" else member
 
-    def _still_updating(self, names: Iterable[str], present: Mapping[str, Job]) -> list[str]:
-        """Without the jobs that are ready, and those whose nodes are lost or gone."""
-        known = (name for name in names if name in present and self.nodes[name].status.phase != "lost")
-        return [name for name in known if not _has_arrived(present[name])]
 
-    def _job(self, name: str) -> Apply:
-        node = self.nodes[name]
-        document = document_on(self.made, node.name, node.spec.pool, self.service.generation)
-        labels = {**self.made.labels, BUNDLE_LABEL: self.service.name, JOB_LABEL: node.name}
-        return Apply(
-            Ref("job", name, PROJECT),
-            document,
-            labels={**labels, VERSION_LABEL: self.version},
-            finalizers=(INSTANCE_FINALIZER,),
-        )
+def _progress(service: NodeService) -> RolloutProgress:
+    """Version 0.1.0 stored only `updating` and `failed`."""
+    stored = service.status.rollout
+    if stored.is_active or not (stored.updating or stored.failed):
+        return stored
+    halt = Halt(reason="Failed", job=next(iter(stored.updating), ""), message=stored.failed) if stored.failed else None
+    awaited = tuple(AwaitedJob(name=name) for name in stored.updating)
+    return RolloutProgress(target=stored.target, awaited=awaited, halt=halt)
 
-    def status(self) -> NodeServiceStatus:
-        request = request_for(self.service.ref, self.made.spec, (), FleetView())
-        needs = Needs(
-            capacity_milli=request.amounts.capacity_milli,
-            cores=request.amounts.cores,
-            memory_mib=request.amounts.memory_mib,
-            ports=request.ports,
-            labels=tuple(request.labels),
-        )
-        return self.service.status.model_copy(update={"rollout": self.rollout, "updated": self.arrived, "needs": needs})
+
+def _job_on(service: NodeService, node: Node, made: Expected, version: str) -> Apply:
+    return Apply(
+        Ref("job", job_name_on(service.name, node.name), PROJECT),
+        document_on(made, node.name, node.spec.pool, service.generation),
+        labels={**made.labels, BUNDLE_LABEL: service.name, JOB_LABEL: node.name, VERSION_LABEL: version},
+        finalizers=(INSTANCE_FINALIZER,),
+    )
+
+
+def _needs(service: NodeService, made: Expected) -> Needs:
+    request = request_for(service.ref, made.spec, (), FleetView())
+    return Needs(
+        capacity_milli=request.amounts.capacity_milli,
+        cores=request.amounts.cores,
+        memory_mib=request.amounts.memory_mib,
+        ports=request.ports,
+        labels=tuple(request.labels),
+    )
 
 
 def version_of(made: Expected) -> str:
     """Equal for two services whose nodes get the same job."""
     return fingerprint(made.document)[:16]
-
-
-def _serves(job: Job) -> bool:
-    """Whether its instance is ready, whichever version it has."""
-    ready = conditions.find(job.status.conditions, "Ready")
-    return job.status.kept or (ready is not None and ready.status == "True")
-
-
-def _has_arrived(job: Job) -> bool:
-    """Whether the job is ready as its present spec has it."""
-    current = job.status.observed_generation == job.generation
-    return current and _serves(job) and job.status.run_fingerprint in ("", run_fingerprint(job.spec))
-
-
-def _first_failure(jobs: Iterable[Job]) -> str:
-    """How the first of these jobs has failed since it has its version; empty if none has."""
-    for job in jobs:
-        stalled = conditions.find(job.status.conditions, "Stalled")
-        if job.status.observed_generation != job.generation:
-            continue
-        if stalled is not None and stalled.status == "True":
-            return f"{job.spec.node}: {stalled.message.partition('. ')[0]}"
-        if job.status.consecutive_failures:
-            return f"{job.spec.node}: {_exit(job.status.last_exit)}"
-    return ""
-
-
-def _exit(last: LastExit | None) -> str:
-    """`exit 3 after 25ms`"""
-    if last is None or (last.code is None and last.signal is None):
-        return "has failed" if last is None or not last.reason else last.reason
-    code = signal_name(last.signal) if last.signal is not None else f"exit {last.code}"
-    return f"{code} after {format_duration(last.ran_seconds)}"
 
 
 def _problem(job: Job | None) -> str:
@@ -212,24 +193,35 @@ def _problem(job: Job | None) -> str:
 
 
 def _with_conditions(
-    service: NodeService, status: NodeServiceStatus, view: ServiceView, problem: str = ""
+    service: NodeService,
+    status: NodeServiceStatus,
+    view: ServiceView,
+    problem: str = "",
+    *,
+    held: int = 0,
+    wait: str = "",
 ) -> NodeServiceStatus:
-    """Count the nodes, without those that are lost and those where somebody has stopped the job."""
+    """Count the nodes, without those that are lost and those where somebody has stopped the job.
+
+    `held` is the number of jobs that keep an older version for now, and `wait` what the rollout is waiting for.
+    """
     there = [node for node in view.nodes if node.status.phase != "lost"]
     jobs = {node.name: view.jobs.get(job_name_on(service.name, node.name)) for node in there}
     nodes = {name: job for name, job in jobs.items() if job is None or job.status.phase != "dormant"}
-    down = [(name, job) for name, job in nodes.items() if job is None or job.deleting or not _serves(job)]
+    down = [(name, job) for name, job in nodes.items() if job is None or job.deleting or not is_serving(job)]
     status = status.model_copy(
         update={
             "observed_generation": service.generation,
+            "templates": dict(view.template_generations),
             "desired": len(nodes),
             "running": len(nodes) - len(down),
             "waiting": tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MOST_LISTED]),
         }
     )
-    stalled = _stalled(service, status, problem)
+    stalled = _stalled(service, status, problem, held)
     looping = _crash_looping(down, len(nodes))
-    ready = _ready(service, status, stalled, stopped=len(jobs) - len(nodes), looping=looping is not None)
+    stopped = len(jobs) - len(nodes)
+    ready = _ready(service, status, stalled, stopped=stopped, looping=looping is not None, held=held, wait=wait)
     return status.model_copy(update={"conditions": tuple(one for one in (ready, stalled, looping) if one is not None)})
 
 
@@ -243,16 +235,24 @@ def _crash_looping(down: Sequence[tuple[str, Job | None]], desired: int) -> Cond
     )
 
 
-def _stalled(service: NodeService, status: NodeServiceStatus, problem: str) -> Condition | None:
+def _stalled(service: NodeService, status: NodeServiceStatus, problem: str, held: int) -> Condition | None:
     if problem:
         return condition("Stalled", True, "InvalidSpec", fix_and_restart(problem, str(service.ref)))
     if status.rollout.failed:
-        return condition("Stalled", True, "RolloutFailed", fix_and_restart(status.rollout.failed, str(service.ref)))
+        message = describe_halt(status.rollout.failed, service, has_held_jobs=held > 0)
+        return condition("Stalled", True, "RolloutFailed", message)
     return None
 
 
 def _ready(
-    service: NodeService, status: NodeServiceStatus, stalled: Condition | None, *, stopped: int, looping: bool
+    service: NodeService,
+    status: NodeServiceStatus,
+    stalled: Condition | None,
+    *,
+    stopped: int,
+    looping: bool,
+    held: int,
+    wait: str,
 ) -> Condition:
     desired, running = status.desired, status.running
     if stalled is not None and stalled.reason == "InvalidSpec":
@@ -261,14 +261,14 @@ def _ready(
     others = desired - running - 1
     more = f"; {counted(others, 'more node')} wait{'s' * (others == 1)}" if others > 0 else ""
     if stalled is not None:
-        kept = desired - status.updated - len(status.rollout.updating)
-        left = f"; {counted(kept, 'node')} left as before" if kept > 0 else ""
+        left = f"; {counted(held, 'node')} left as before" if held else ""
         return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{left}")
     if running < desired:
         reason = "CrashLooping" if looping else "Starting"
         return condition("Ready", False, reason, f"{running} of {counted(desired, 'node')}{first}{more}")
-    if status.updated < desired:
-        return condition("Ready", False, "RollingOut", f"{status.updated} of {counted(desired, 'node')} updated")
+    if status.updated < desired or status.rollout.is_active:
+        updated = f"{status.updated} of {counted(desired, 'node')} updated"
+        return condition("Ready", False, "RollingOut", f"{updated}; {wait}" if wait else updated)
     if stopped:
         return condition(
             "Ready", True, "AllRunning", f"runs on {counted(desired, 'node')}, and is stopped on {stopped}"
@@ -291,6 +291,4 @@ def _events(service: NodeService, status: NodeServiceStatus, view: ServiceView) 
     if before.target not in ("", after.target) and view.jobs:
         pace = f"{service.spec.update.max_unavailable} at a time"
         return (Event("RolloutStarted", f"a new version for {counted(status.desired, 'node')}, {pace}"),)
-    if after.failed and not before.failed:
-        return (Event("RolloutFailed", after.failed, "Warning"),)
-    return ()
+    return rollout_events(before, after)

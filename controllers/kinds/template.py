@@ -1,29 +1,70 @@
-"""Template: validated when it is applied; the write itself wakes the bundles that use it."""
+"""Template: validated when it is applied, and ready once the jobs that use it have received that generation.
+
+The write itself wakes the bundles and node services that use it, and they wake the template as their rollouts proceed.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import ClassVar
 
+from rmctl.controllers.expansion import TEMPLATE_LABEL
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.resources.conditions import condition
+from rmctl.controllers.template_rollouts import stage_of
+from rmctl.resources import conditions
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.template import Template, TemplateStatus
+from rmctl.resources.names import Ref
+
+Users = Sequence[Bundle | NodeService]
 
 
 class TemplateController:
     kind: ClassVar[str] = "template"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Template, reader: Reader) -> None:  # noqa: ARG002  the template is enough
-        return None
+    def observe(self, resource: Template, reader: Reader) -> Users:
+        """No users once the generation has been ready: their later rollouts are not about this template."""
+        ready = conditions.find(resource.status.conditions, "Ready")
+        if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):
+            return ()
+        jobs = reader.by_label("job", TEMPLATE_LABEL, resource.name, resource.project)
+        owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs if isinstance(job, Job)}))
+        return [owner for owner in owners if isinstance(owner, Bundle | NodeService)]
 
-    def decide(self, resource: Template, view: None, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
-        images = resource.spec.images
-        listed = counted(len(images), "image") if images else "no images"
+    def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
+        unfinished = [user for user in view if stage_of(user, resource) != "done"]
+        is_paused = all(stage_of(user, resource) == "paused" for user in unfinished)
+        paused = tuple(str(user.ref) for user in unfinished) if is_paused else ()
         status = TemplateStatus(
             observed_generation=resource.generation,
-            conditions=(condition("Ready", True, "Valid", f"is valid, {listed}"),),
-            images=images,
+            conditions=_conditions(resource, unfinished, paused),
+            images=resource.spec.images,
+            paused=paused,
         )
         return Decision(status)
+
+
+def _owner(job: Job) -> Ref:
+    return (
+        Ref("node-service", job.spec.bundle) if job.spec.node_service else Ref("bundle", job.spec.bundle, job.project)
+    )
+
+
+def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) -> tuple[Condition, ...]:
+    if not unfinished:
+        listed = counted(len(template.spec.images), "image") if template.spec.images else "no images"
+        return (condition("Ready", True, "Valid", f"is valid, {listed}"),)
+    for user in unfinished:
+        if stage_of(user, template) == "halted" and user.status.rollout.halt is not None:
+            problem = f"the rollout of {user.ref} has halted: {user.status.rollout.halt.message}"
+            advice = f"{problem}. Apply a fix, or go back with `rmctl undo {template.ref}`"
+            return condition("Ready", False, "RollingOut", problem), condition("Stalled", True, "RolloutFailed", advice)
+    more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
+    pause = f"; paused after the canary: `rmctl promote {paused[0]}` continues" if paused else ""
+    return (condition("Ready", False, "RollingOut", f"is being rolled out to {unfinished[0].ref}{more}{pause}"),)

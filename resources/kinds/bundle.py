@@ -187,6 +187,8 @@ class BundleStatus(Status):
     an entry."""
     rollout: Rollout = Rollout()
     """The progress of the latest change."""
+    templates: dict[Text, Int] = Field(default_factory=dict)
+    """The generation of each template that this status is based on, by name."""
     broken: Broken | None = None
     """The failure that broke the bundle. Set while `state` is `broken`."""
     delete_at: Instant | None = None

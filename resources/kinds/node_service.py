@@ -124,10 +124,9 @@ class ServiceRollout(RolloutProgress):
     """The progress of the latest change."""
 
     updating: tuple[str, ...] = ()
-    """The jobs that were ready before their update and are not ready again yet; all jobs if none was ready."""
+    """The names of the jobs in `awaited`."""
     failed: str = ""
-    """The first node on which the new version failed, and how. From then on only nodes that join receive this
-    version."""
+    """The message of `halt`. While it is set, only nodes that join receive the new version."""
 
 
 class Needs(Frozen):
@@ -158,6 +157,8 @@ class NodeServiceStatus(Status):
     """The first 20 selected nodes on which the job is not running."""
     rollout: ServiceRollout = ServiceRollout()
     """The progress of the latest change."""
+    templates: dict[Text, Int] = Field(default_factory=dict)
+    """The generation of the template that this status is based on, by name."""
     needs: Needs | None = None
     """The resources that the job takes on each node, with its template applied. Nodes hold them free for the service.
     Unset until the first reconcile."""

@@ -43,6 +43,8 @@ class TemplateStatus(Status):
 
     images: tuple[str, ...] = ()
     """The value of `spec.images` at the last reconcile."""
+    paused: tuple[str, ...] = ()
+    """The bundles and node services whose canary pause is all that this generation is waiting for, as KIND/NAME."""
 
 
 class Template(Resource[TemplateSpec, TemplateStatus]):

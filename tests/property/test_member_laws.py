@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rmctl.controllers.kinds.bundle.view import is_ready, serving
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.kinds.bundle.view import is_ready
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import CEILING, BundleStage
 from tests.support.sampling import share
@@ -38,7 +39,7 @@ def test_a_roll_out_never_has_fewer_than_all_but_one_ready(seed: int, count: int
         changed = {name for name, job in before.items() if on.jobs[name].spec.command != job.spec.command}
         for role in ("primary", "backup"):
             copy = {name for name, job in before.items() if job.spec.role == role}
-            if any(serving(before[name]) for name in changed & copy):
+            if any(is_serving(before[name]) for name in changed & copy):
                 assert sum(is_ready(before[name]) for name in copy - changed) >= count - 1
         on.seen()
         for name in source.sample(sorted(on.jobs), source.randint(0, 2)):

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.bundle.view import is_ready, serving
+from rmctl.controllers.kinds.bundle.view import is_ready
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -35,7 +36,7 @@ class PeerLaws:
             if not places and before.spec.peers.get(key):
                 self._world.fail(f"{job.ref} has lost the address of {key}")
         changed = run_fingerprint(before.spec.model_copy(update={"restarted_at": job.spec.restarted_at}))
-        if changed != run_fingerprint(job.spec) and serving(before):
+        if changed != run_fingerprint(job.spec) and is_serving(before):
             self._check_turn(job)
 
     def _check_turn(self, job: Job) -> None:

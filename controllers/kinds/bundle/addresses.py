@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import Expected, run_fingerprint
-from rmctl.controllers.kinds.bundle.view import Neighbours, is_restarting, serving
+from rmctl.controllers.kinds.bundle.view import Neighbours, is_restarting
 from rmctl.controllers.peers import restarting_peers
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, without
@@ -60,7 +61,7 @@ def with_addresses(
         needed = kept if name in held else _needed(one.references)
         document, places = documents[name], _find(one.key, needed, old, neighbours)
         missing = next((key for key, found in places.items() if not found), None)
-        if missing is not None and job is not None and serving(job):
+        if missing is not None and job is not None and is_serving(job):
             waiting = waiting or f"{people(name)} waits for the address of {missing.removesuffix('.all')}"
             document, places = present(job), _find(one.key, kept, old, neighbours)
         shown = {key: [_written(place) for place in found] for key, found in places.items()}
@@ -184,7 +185,7 @@ def _in_turn(
             wanted = JobSpec.model_validate(made[job.name]) if "peers" in made[job.name] else job.spec
             if run_fingerprint(wanted) != run_fingerprint(job.spec):
                 comes = True
-            elif serving(job) and restarting_peers(wanted, shown_peers(job.spec.peers)):
+            elif is_serving(job) and restarting_peers(wanted, shown_peers(job.spec.peers)):
                 moved.append(job)
             else:
                 comes = comes or _comes(job)

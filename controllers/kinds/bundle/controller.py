@@ -15,10 +15,13 @@ from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.messages import counted
+from rmctl.controllers.rollout_jobs import rollout_events
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
+from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Broken, Bundle, BundleStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
@@ -38,7 +41,10 @@ class BundleController:
         return observe(resource, reader)
 
     def decide(self, resource: Bundle, view: BundleView, facts: Facts) -> Decision:
-        return _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, facts.now)
+        now = whole_milliseconds(facts.now)
+        decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
+        assert isinstance(decision.status, BundleStatus)
+        return replace(decision, wake=templates_to_wake(resource, decision.status))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -52,7 +58,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         one.key.wire: wanted_document(bundle, one.document, jobs.get(one.key.wire), broken=broken is not None)
         for one in expected
     }
-    plan = plan_rollout(bundle, expected, documents, jobs, now)
+    plan = plan_rollout(bundle, expected, documents, jobs, now, view.neighbours)
     present = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: present(jobs[name]) for name in plan.held}
     addressing = with_addresses(bundle, expected, documents, plan.held, jobs, view.neighbours, present)
@@ -107,6 +113,7 @@ def _status(
         jobs=job_counts,
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
+        templates=dict(view.template_generations),
         broken=broken,
     )
 
@@ -146,4 +153,4 @@ def _events(bundle: Bundle, status: BundleStatus, children: tuple[Apply | Delete
     reported = None if before is None or before.status != "True" else before.message
     if after is not None and after.status == "True" and after.message != reported:
         events.append(Event("ResilienceDegraded", after.message, "Warning"))
-    return tuple(events)
+    return (*events, *rollout_events(bundle.status.rollout, status.rollout))

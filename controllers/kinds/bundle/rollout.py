@@ -1,31 +1,39 @@
-"""How a change that restarts instances reaches the jobs: the backup first, and the jobs of one entry in turn."""
+"""A bundle's rollout: describes its jobs to `next_batch`, and turns the answer into its status."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Literal
 
-from rmctl.controllers.expansion import Expected, run_fingerprint
-from rmctl.controllers.kinds.bundle.view import is_ready, serving
+from rmctl.controllers.expansion import Expected
+from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.messages import counted
+from rmctl.controllers.rollout import Batch, Member, Policy, Version, next_batch
+from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, is_exempt, member_of, policy_of, spec_version
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
-from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.names import people
+
+NO_NEIGHBOURS = Neighbours()
 
 
 @dataclass(frozen=True)
 class RolloutPlan:
-    """`held` are the names of jobs that keep their old spec for now; `failed` says why the rollout has stopped."""
+    """`held` are the names of jobs that keep their old spec for now."""
 
     rollout: Rollout
     held: frozenset[str] = frozenset()
-    failed: str = ""
     next_check: float | None = None
+    failed: str = ""
+    """Why the rollout has halted."""
+    stalled: str = ""
+    """The same, with what would help."""
+    progress: str = ""
+    """What the rollout is waiting for."""
     backup_problem: str = ""
-    """Which backup job has no place, and what would help."""
+    """Which backup job is unschedulable, and what would help."""
     waiting: str = ""
     """Which job keeps its old spec since another one has no address yet."""
 
@@ -40,138 +48,81 @@ def plan_rollout(
     documents: Mapping[str, Document],
     jobs: Mapping[str, Job],
     now: float,
+    neighbours: Neighbours = NO_NEIGHBOURS,
 ) -> RolloutPlan:
-    fingerprints = {one.key.wire: _fingerprint_of(one, documents[one.key.wire]) for one in expected}
-    target = fingerprint(fingerprints)[:16]
-    previous = bundle.status.rollout
-    existing = {name: job for name, job in jobs.items() if name in fingerprints and not job.deleting}
-    stale = [name for name, job in existing.items() if run_fingerprint(job.spec) != fingerprints[name]]
-    updated = sum(name in existing and _runs_spec(existing[name], fingerprints[name]) for name in fingerprints)
-    total = len(fingerprints)
-    if not stale and (previous.phase == "idle" or updated == total):
-        return RolloutPlan(Rollout(updated=updated, total=total, target=target))
-    primary = [name for name in stale if existing[name].spec.role == "primary"]
-    backups = [one.key.wire for one in expected if one.key.role == "backup"]
-    held = _held_jobs(bundle, primary, backups, existing, fingerprints)
-    turns = [] if bundle.spec.update.strategy == "allAtOnce" else list(_turns(expected, existing, fingerprints, held))
-    waiting = frozenset(name for turn in turns for name in turn.held)
-    goes_on = previous.target == target and not (turns and updated > previous.updated)
-    since = previous.since if previous.since is not None and goes_on else now
-    known = {"updated": updated, "total": total, "since": since, "target": target}
-    if not held and not waiting:
-        both = bundle.spec.update.strategy == "backupFirst" and bool(backups)
-        return RolloutPlan(Rollout(phase="primary" if both else "all", **known))
-    deadline = since + bundle.spec.update.ready_timeout_seconds
-    late = now >= deadline
-    failed = _failure(bundle, backups, existing, fingerprints, late=late) if held else ""
-    failed = failed or next(filter(None, (_stopped(bundle, turn, existing, fingerprints, late) for turn in turns)), "")
-    phase = "stopped" if failed else "backup" if held else "primary"
-    backup_problem = _unplaced(backups, existing) if held else ""
-    return RolloutPlan(
-        Rollout(phase=phase, **known), held | waiting, failed, None if failed else deadline, backup_problem
+    wanted = {made.key.wire: _wanted_spec(made, documents[made.key.wire]) for made in expected}
+    members = [_member(bundle, made, wanted[made.key.wire], jobs.get(made.key.wire), neighbours) for made in expected]
+    policy = policy_of(bundle, ((jobs[m.name].spec, wanted[m.name]) for m in members if m.state == "outdated"))
+    batch = next_batch(members, _version(expected), policy, bundle.status.rollout, now)
+    updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
+    rollout = Rollout.of(batch.progress, phase=_phase(batch, members, policy), updated=updated, total=len(members))
+    backup_problem = _unschedulable_backup(members, jobs) if rollout.phase == "backup" and batch.held else ""
+    plan = RolloutPlan(rollout, batch.held, batch.next_check, backup_problem=backup_problem)
+    if rollout.halt is None:
+        return replace(plan, progress=describe_wait(batch, policy, bundle))
+    unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
+    failed = rollout.halt.message + unchanged
+    return replace(plan, failed=failed, stalled=describe_halt(failed, bundle, has_held_jobs=bool(batch.held)))
+
+
+def _wanted_spec(made: Expected, document: Document) -> JobSpec:
+    """Of the fields that the bundle adds to the expanded spec, only a restart changes the version."""
+    if document.get("restartedAt") == made.document.get("restartedAt"):
+        return made.spec
+    return JobSpec.model_validate(document)
+
+
+def _member(bundle: Bundle, made: Expected, wanted: JobSpec, job: Job | None, neighbours: Neighbours) -> Member:
+    label, group = made.key.people, wanted.entry
+    if job is None or job.deleting:
+        return Member(made.key.wire, label, group, "missing", backup=wanted.role == "backup", exempt=is_exempt(wanted))
+    outdated = spec_version(job.spec) != spec_version(wanted)
+    excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(made, neighbours)
+    member = member_of(job, label, group, outdated=outdated, excused=excused)
+    gets_another_try = job.status.terminal is not None and job.status.history_generation < bundle.generation
+    return replace(member, stuck="") if gets_another_try else member
+
+
+def _uses_disturbed_job(made: Expected, neighbours: Neighbours) -> bool:
+    return any(
+        other.status.disruption is not None
+        for reference in made.references
+        for other in neighbours.jobs.get(reference.bundle or made.key.bundle, ())
+        if reference.job in (other.spec.job_name, other.spec.entry) and other.name != made.key.wire
     )
 
 
-@dataclass(frozen=True)
-class Turn:
-    """Jobs of one entry and copy that change one after the other: `held` have to wait, for `awaited` to be ready."""
+def _version(expected: Sequence[Expected]) -> Version:
+    """The first job of each replica stands for its entry, so that `count` is not part of the version."""
+    versions: dict[str, list[str]] = {}
+    for made in expected:
+        if made.spec.member == 1:
+            versions.setdefault(made.spec.entry, []).append(spec_version(made.spec))
+    groups = {entry: fingerprint({"replicas": replicas})[:16] for entry, replicas in versions.items()}
+    return Version(fingerprint(groups)[:16], groups)
 
-    held: frozenset[str]
-    awaited: tuple[str, ...]
+
+def _phase(
+    batch: Batch, members: Sequence[Member], policy: Policy
+) -> Literal["idle", "backup", "primary", "all", "stopped"]:
+    if not batch.progress.is_active:
+        return "idle"
+    if batch.progress.halt is not None:
+        return "stopped"
+    backups = [member for member in members if member.backup and not member.exempt]
+    if policy.all_at_once or not (backups or batch.held):
+        return "all"
+    return "backup" if batch.held and any(member.state != "ready" for member in backups) else "primary"
 
 
-def _turns(
-    expected: Sequence[Expected],
-    jobs: Mapping[str, Job],
-    fingerprints: Mapping[str, str],
-    held: frozenset[str],
-) -> Iterator[Turn]:
-    """For each entry with `count`: the next job changes once all others are ready. Those that do not serve go first.
-
-    So a change never leaves more than one of them without service. While a job is not ready with the new spec, a failed
-    or moved one starts again with its old spec: a bad version does not spread.
-    """
-    entries: dict[tuple[str, int], list[str]] = {}
-    for one in expected:
-        entries.setdefault((one.key.role, one.entry), []).append(one.key.wire)
-    for names in entries.values():
-        old = [name for name in names if name in jobs and run_fingerprint(jobs[name].spec) != fingerprints[name]]
-        unready = [name for name in names if not (name in jobs and _runs_spec(jobs[name], fingerprints[name]))]
-        unproven = [
-            name for name in unready if name in jobs and name not in old and jobs[name].status.phase != "pending"
-        ]
-        waiting = [name for name in old if (unproven or serving(jobs[name])) and not jobs[name].spec.by_clock]
-        if len(names) == 1 or not waiting or held.issuperset(waiting):
+def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) -> str:
+    for member in members:
+        job = jobs.get(member.name) if member.backup else None
+        if job is None or job.status.observed_generation != job.generation:
             continue
-        awaited = tuple(name for name in unready if name not in waiting)
-        yield Turn(frozenset(waiting if awaited else waiting[1:]), awaited)
-
-
-def _stopped(bundle: Bundle, turn: Turn, jobs: Mapping[str, Job], fingerprints: Mapping[str, str], late: bool) -> str:
-    """Why the other jobs of an entry keep their old spec; empty as long as they wait for their turn."""
-    rest = "the others keep their old one"
-    for name in turn.awaited:
-        job = jobs.get(name)
-        if job is not None and job.status.terminal and job.status.run_fingerprint == fingerprints[name]:
-            return f"{people(name)} is given up with the new spec; {rest}"
-    if not late or not turn.awaited:
-        return ""
-    limit, problem = format_duration(bundle.spec.update.ready_timeout_seconds), _unplaced(turn.awaited, jobs, "others")
-    why = f": {problem}" if problem else ""
-    return f"{people(turn.awaited[0])} was not ready with the new spec within {limit}; {rest}{why}"
-
-
-def _fingerprint_of(one: Expected, document: Document) -> str:
-    """The run fingerprint that the job should have. Of the fields that the bundle adds, only a restart changes it."""
-    if document.get("restartedAt") == one.document.get("restartedAt"):
-        return one.run
-    return run_fingerprint(JobSpec.model_validate(document))
-
-
-def _held_jobs(
-    bundle: Bundle,
-    primary: Sequence[str],
-    backups: Sequence[str],
-    jobs: Mapping[str, Job],
-    fingerprints: Mapping[str, str],
-) -> frozenset[str]:
-    """Hold the primary jobs while they serve and the backup is not ready with the new spec."""
-    serves = any(serving(jobs[name]) and not jobs[name].spec.by_clock for name in primary)
-    if bundle.spec.update.strategy != "backupFirst" or not backups or not serves:
-        return frozenset()
-    arrived = all(name in jobs and _runs_spec(jobs[name], fingerprints[name]) for name in backups)
-    return frozenset() if arrived else frozenset(primary)
-
-
-def _runs_spec(job: Job, wanted: str) -> bool:
-    """Whether the job is ready with the spec of this fingerprint. A job by the clock has it from its next run on."""
-    if job.spec.by_clock:
-        return run_fingerprint(job.spec) == wanted
-    return is_ready(job) and run_fingerprint(job.spec) == wanted and job.status.run_fingerprint == wanted
-
-
-def _unplaced(awaited: Sequence[str], jobs: Mapping[str, Job], rest: Literal["primary", "others"] = "primary") -> str:
-    """The first of these jobs without a place, why, and what would help; empty if there is none."""
-    for job in (jobs[name] for name in awaited if name in jobs):
-        found = conditions.find(job.status.conditions, "Unschedulable")
-        if found is not None and found.status == "True" and job.status.observed_generation == job.generation:
-            name = people(job.name)
-            way_out = f"`rmctl why job/{name}` suggests a way out"
-            alternative = f"under update.strategy allAtOnce the {rest} {'does' if rest == 'primary' else 'do'} not wait"
-            return f"{name} has no place: {found.message}. {way_out}; {alternative}"
-    return ""
-
-
-def _failure(
-    bundle: Bundle, backups: Sequence[str], jobs: Mapping[str, Job], fingerprints: Mapping[str, str], *, late: bool
-) -> str:
-    """Why the rollout has stopped; empty if it has not."""
-    for name in backups:
-        job = jobs.get(name)
-        if job is not None and job.status.terminal and job.status.run_fingerprint == fingerprints[name]:
-            return f"the backup's {job.spec.job_name} is given up with the new spec; the primary keeps its old one"
-    if late:
-        limit, problem = format_duration(bundle.spec.update.ready_timeout_seconds), _unplaced(backups, jobs)
-        why = f": {problem}" if problem else ""
-        return f"the backup was not ready with the new spec within {limit}; the primary keeps its old one{why}"
+        refusal = conditions.find(job.status.conditions, "Unschedulable")
+        if refusal is not None and refusal.status == "True":
+            way_out = f"`rmctl why job/{member.label}` suggests a way out"
+            alternative = "under update.strategy allAtOnce the primary does not wait"
+            return f"{member.label} has no place: {refusal.message}. {way_out}; {alternative}"
     return ""

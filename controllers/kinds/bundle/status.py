@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.kinds.bundle.members import lacking_members, on_one_node, replaceable
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan
-from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of, serving
+from rmctl.controllers.kinds.bundle.view import Domain, is_ready, ready_of
 from rmctl.controllers.messages import counted, dormant, fix_and_restart
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -102,9 +103,10 @@ def ready_condition(
     if worst is not None:
         status = None if worst == "NodeSilent" else False
         return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
-    if plan.failed or (plan.rolling and plan.rollout.updated < plan.rollout.total):
+    if plan.rolling:
         done = f"{plan.rollout.updated} of {plan.rollout.total} jobs run the new spec"
-        return condition("Ready", False, "RollingOut", plan.failed or "; ".join(filter(None, (done, plan.waiting))))
+        message = plan.failed or "; ".join(filter(None, (done, plan.progress, plan.waiting)))
+        return condition("Ready", False, "RollingOut", message)
     if numbers.total != len(jobs) or not all(map(is_ready, services)):
         return condition("Ready", False, "Starting", summary)
     if numbers.scheduled and numbers.dormant == len(services):
@@ -158,7 +160,7 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
         return None
     complete = {role: needed for role, needed in copies.items() if needed and role not in incomplete}
     for role, reason in (("primary", "PrimaryRunning"), ("backup", "BackupRunning")):
-        if role in complete and all(any(map(serving, jobs)) for jobs in complete[role]):
+        if role in complete and all(any(map(is_serving, jobs)) for jobs in complete[role]):
             return condition("Available", True, reason, f"the {role} copy runs")
     unknown = [role for role, needed in complete.items() if all(any(map(_may_run, jobs)) for jobs in needed)]
     if unknown:
@@ -184,7 +186,7 @@ def stalled_condition(
         if stalled is not None and stalled.status == "True" and stalled.reason in LACKING:
             return condition("Stalled", True, stalled.reason, f"{people(job)}: {stalled.message}")
     if plan.failed:
-        return condition("Stalled", True, "RolloutFailed", fix_and_restart(plan.failed, str(bundle.ref)))
+        return condition("Stalled", True, "RolloutFailed", plan.stalled)
     return None
 
 

@@ -44,18 +44,19 @@ class BundleView:
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     domains: Mapping[str, Domain] = field(default_factory=dict)
     neighbours: Neighbours = Neighbours()
+    template_generations: Mapping[str, int] = field(default_factory=dict)
 
 
 def observe(bundle: Bundle, reader: Reader) -> BundleView:
     jobs = tuple(job for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
-    templates = {}
+    templates, generations = {}, {}
     for name in template_names(bundle.spec):
         found = reader.find(Ref("template", name, bundle.project))
         if isinstance(found, Template) and not found.deleting:
-            templates[name] = found.spec
+            templates[name], generations[name] = found.spec, found.generation
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
-    return BundleView(jobs, templates, domains, _read_neighbours(bundle, jobs, templates, reader))
+    return BundleView(jobs, templates, domains, _read_neighbours(bundle, jobs, templates, reader), generations)
 
 
 def _read_neighbours(
@@ -101,13 +102,6 @@ def is_restarting(job: Job) -> bool:
     """Whether the job has new addresses of other jobs, and has not been reconciled since."""
     seen = job.status.observed_generation == job.generation or job.status.phase not in ("starting", "running")
     return not seen and bool(restarting_peers(job.spec, job.status.peers))
-
-
-def serving(job: Job) -> bool:
-    """Whether an instance of the job is ready, whether its spec is old or new."""
-    found = conditions.find(job.status.conditions, "Ready")
-    ready = job.status.kept or (found is not None and found.status == "True")
-    return ready and job.status.phase == "running"
 
 
 def is_ready(job: Job) -> bool:

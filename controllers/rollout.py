@@ -1,0 +1,318 @@
+"""Decides which jobs of a bundle or node service receive a new version next.
+
+A rollout only hands out specs. Each job then asks `disruption.may_disturb` before it stops or reloads its instance.
+
+A *group* is the jobs of one entry, or all jobs of a node service. A job has *passed* once it has been ready with its
+group's version for `minReadySeconds`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.rollout import (
+    AwaitedJob,
+    GroupProgress,
+    Halt,
+    RolloutProgress,
+    Suspension,
+    SuspensionReason,
+)
+
+State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
+"""`missing`: not created yet. `outdated`: has not received the version. The others have received it; `busy` and
+`lastReady` are waiting for a permit to apply it."""
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The latest crash of a job. `at` identifies it; it is never compared with the server's clock."""
+
+    at: float
+    message: str
+    excused: bool = False
+    """A job that this one refers to is being disturbed."""
+
+
+@dataclass(frozen=True)
+class Member:
+    """A job as a rollout sees it. `label` is its name in messages."""
+
+    name: str
+    label: str
+    group: str
+    state: State
+    backup: bool = False
+    serving: bool = False
+    """It has a ready instance, of whichever version."""
+    exempt: bool = False
+    """It is never waited for: it runs to completion, is stopped, or its node is lost."""
+    ready_since: float = 0.0
+    failure: Failure | None = None
+    stuck: str = ""
+    """Why it cannot become ready until somebody intervenes."""
+    detail: str = ""
+    """Why it is not ready."""
+
+
+@dataclass(frozen=True)
+class Policy:
+    max_unavailable: int = 1
+    min_ready_seconds: float = 0.0
+    canary: int = 0
+    timeout_seconds: float | None = None
+    all_at_once: bool = False
+    skips_down: bool = False
+    """Do not wait for new jobs, nor for those that were down on the last good version: their nodes may be at fault."""
+    watches_new_groups: bool = True
+    """Creating a group is a rollout too."""
+
+
+@dataclass(frozen=True)
+class Version:
+    """The digest of each group's version, and `target`, which covers them all."""
+
+    target: str
+    groups: Mapping[str, str]
+
+
+@dataclass(frozen=True)
+class Batch:
+    """The outdated jobs that receive the version now (`release`) and later (`held`), and the progress to store."""
+
+    progress: RolloutProgress
+    release: tuple[str, ...] = ()
+    held: frozenset[str] = frozenset()
+    waiting_for: Member | None = None
+    """The first job that is not ready, or else the first that has not passed."""
+    next_check: float | None = None
+
+
+def next_batch(
+    members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
+) -> Batch:
+    """Outdated jobs are released in the order of `members`, after those that an earlier version left unproven."""
+    rollout = _Rollout.resume(members, version, policy, previous, now)
+    halt = rollout.find_halt()
+    release = [] if halt is not None else [member.name for member in rollout.choose()]
+    return rollout.after_release(release).batch(tuple(release), halt)
+
+
+def promoted(progress: RolloutProgress) -> RolloutProgress:
+    """Skip the canary pause, and resume after a halt without the jobs that the rollout is stuck on."""
+    halt = progress.halt
+    stuck = () if halt is None else (halt.job, *(job.name for job in progress.awaited))
+    ignored = tuple(dict.fromkeys((*progress.ignored, *filter(None, stuck))))
+    return progress.model_copy(update={"promoted": True, "halt": None, "ignored": ignored})
+
+
+@dataclass(frozen=True)
+class _Rollout:
+    members: Sequence[Member]
+    policy: Policy
+    now: float
+    progress: RolloutProgress
+    groups: Mapping[str, GroupProgress]
+    ignored: frozenset[str]
+    suspects: frozenset[str]
+    """Jobs that had not passed, or had failed, at the last reconcile."""
+    excused: Mapping[str, float]
+
+    @classmethod
+    def resume(
+        cls, members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
+    ) -> _Rollout:
+        """Continue from the stored progress, and add the groups that have a new version."""
+        is_new = previous.target != version.target
+        suspects = {job.name for job in previous.awaited} | ({previous.halt.job} if previous.halt else set())
+        groups = {name: group for name, group in previous.groups.items() if version.groups.get(name) == group.version}
+        progress = _retargeted(previous, version, members, groups) if is_new else previous
+        ignored = {member.name for member in members if member.group in groups} & set(previous.ignored)
+        for name, digest in version.groups.items():
+            own = [member for member in members if member.group == name]
+            created = is_new and policy.watches_new_groups and all(member.state == "missing" for member in own)
+            changed = any(member.state == "outdated" or member.name in suspects for member in own)
+            if name in groups or not own or not (created or changed):
+                continue
+            current = [member for member in own if member.state not in ("missing", "outdated") and not member.exempt]
+            if policy.skips_down:
+                ignored |= {member.name for member in current if not member.serving} - suspects
+            groups[name] = GroupProgress(version=digest, unchanged=sum(m.name not in ignored for m in current))
+        if policy.skips_down:
+            ignored |= {member.name for member in members if member.state == "missing"}
+        excused = {
+            member.name: failure.at
+            for member in members
+            if (failure := member.failure) is not None
+            if is_new
+            or failure.excused
+            or member.state == "outdated"
+            or progress.excused.get(member.name) == failure.at
+        }
+        return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused)
+
+    def find_halt(self) -> Halt | None:
+        """A crash halts the rollout for good; a stuck or late job only until it is ready."""
+        if self.progress.halt is not None and self.progress.halt.reason == "Failed":
+            return self.progress.halt
+        for member in self.watched():
+            if member.failure is not None and member.name not in self.excused:
+                return Halt(reason="Failed", job=member.name, message=f"{member.label}: {member.failure.message}")
+            if member.stuck:
+                return Halt(reason="Stuck", job=member.name, message=f"{member.label}: {member.stuck}")
+        deadlines = self.deadlines(self.progress.awaited)
+        for member in self.unready():
+            if member.name in deadlines and self.now >= deadlines[member.name]:
+                limit = format_duration(self.policy.timeout_seconds or 0)
+                problem = f"not ready with the new spec within {limit}" + (member.detail and f": {member.detail}")
+                return Halt(reason="TimedOut", job=member.name, message=f"{member.label}: {problem}")
+        return None
+
+    def choose(self) -> Iterable[Member]:
+        watched, backup_is_ready = self.watched(), not self.lagging_backups()
+        outdated = sorted(self.outdated(), key=lambda member: (not member.backup, member.name not in self.suspects))
+        yield from (member for member in outdated if member.exempt)
+        for group in self.groups:
+            own = [member for member in watched if member.group == group]
+            waiting = [member for member in outdated if member.group == group and not member.exempt]
+            down = [member for member in waiting if not member.serving] if self.releases_down(group, own) else []
+            serving = [member for member in waiting if member.serving and (member.backup or backup_is_ready)]
+            yield from down
+            yield from serving[: self.free_slots(group, own, sum(not self.is_skipped(member) for member in down))]
+
+    def releases_down(self, group: str, watched: Sequence[Member]) -> bool:
+        """A job that is down has nothing to lose, but it can restart with its old version while the new one is in
+        doubt. It is never held while a changed job needs a ready peer: the old version may be the reason it is down."""
+        states = {member.state for member in watched}
+        if "lastReady" in states:
+            return True
+        return self.canaries_left(group, watched) != 0 and (self.policy.all_at_once or "unready" not in states)
+
+    def free_slots(self, group: str, watched: Sequence[Member], released_down: int) -> int:
+        policy = self.policy
+        if policy.all_at_once:
+            free = len(self.members)
+        elif policy.min_ready_seconds and self.changed_count(group, watched) and not self.is_proven(group, watched):
+            return 0
+        else:
+            free = policy.max_unavailable - sum(member.state != "ready" for member in watched)
+        canaries = self.canaries_left(group, watched)
+        return max((free if canaries is None else min(free, canaries)) - released_down, 0)
+
+    def after_release(self, names: Iterable[str]) -> _Rollout:
+        watched, released = self.watched(), set(names)
+        groups = {
+            name: group.model_copy(update={"proven": self.is_proven(name, [m for m in watched if m.group == name])})
+            for name, group in self.groups.items()
+        }
+        skipped = {member.name for member in self.members if member.name in released and self.is_skipped(member)}
+        members = [replace(member, state="unready") if member.name in released else member for member in self.members]
+        return replace(self, members=members, groups=groups, ignored=self.ignored | skipped)
+
+    def batch(self, release: tuple[str, ...], halt: Halt | None) -> Batch:
+        held = frozenset(member.name for member in self.outdated())
+        unready = self.unready()
+        settling = [member for member in self.watched() if member.state == "ready" and not self.has_passed(member)]
+        if not (held or unready or settling):
+            return Batch(RolloutProgress(target=self.progress.target), release)
+        awaited = self.awaited([*unready, *settling])
+        reason: SuspensionReason | None = None
+        if halt is None and not unready and not settling:
+            reason = "Canary"
+        elif halt is None and unready and all(member.state == "busy" for member in unready):
+            reason = "Busy"
+        progress = _with_suspension(self.progress, reason, self.now).model_copy(
+            update={
+                "since": min((job.since for job in awaited if job.since is not None), default=None),
+                "groups": dict(self.groups),
+                "awaited": awaited,
+                "ignored": tuple(sorted(self.ignored)),
+                "excused": dict(self.excused),
+                "halt": halt,
+            }
+        )
+        checks = [member.ready_since + self.policy.min_ready_seconds for member in settling]
+        checks += [at for at in self.deadlines(awaited).values() if at > self.now]
+        return Batch(progress, release, held, next(iter((*unready, *settling)), None), min(checks, default=None))
+
+    def awaited(self, unproven: Iterable[Member]) -> tuple[AwaitedJob, ...]:
+        """A job's timeout starts when the wait for it begins, and starts over after a wait for a permit.
+
+        An outdated suspect stays listed until it is released, so that it is not mistaken for a broken node.
+        """
+        started = {job.name: job.since for job in self.progress.awaited if job.since is not None}
+        timed = [
+            AwaitedJob(name=member.name, since=None if member.state == "busy" else started.get(member.name, self.now))
+            for member in unproven
+            if member.name not in self.ignored
+        ]
+        return (*timed, *(AwaitedJob(name=member.name) for member in self.outdated() if member.name in self.suspects))
+
+    def deadlines(self, awaited: Iterable[AwaitedJob]) -> dict[str, float]:
+        timeout = self.policy.timeout_seconds
+        busy = {member.name for member in self.members if member.state == "busy"}
+        timed = (job for job in awaited if job.name not in busy)
+        return {job.name: job.since + timeout for job in timed if timeout is not None and job.since is not None}
+
+    def outdated(self) -> list[Member]:
+        return [member for member in self.members if member.state == "outdated"]
+
+    def watched(self) -> list[Member]:
+        """The jobs that show whether the version works. If all were skipped, they do so until one has passed."""
+        current = [m for m in self.members if m.group in self.groups and m.state != "outdated" and not m.exempt]
+        watched = [member for member in current if member.name not in self.ignored]
+        if watched or self.progress.promoted or self.outdated() or any(map(self.has_passed, current)):
+            return watched
+        return current
+
+    def unready(self) -> list[Member]:
+        """The watched jobs that are not ready, and the backup jobs that a ready primary job is waiting for."""
+        unready = [member for member in self.watched() if member.state != "ready"]
+        if any(member.serving and not member.backup for member in self.outdated()):
+            unready += [member for member in self.lagging_backups() if member.group not in self.groups]
+        return unready
+
+    def lagging_backups(self) -> list[Member]:
+        backups = () if self.policy.all_at_once else (member for member in self.members if member.backup)
+        return [m for m in backups if m.state != "ready" and not m.exempt and m.name not in self.ignored]
+
+    def is_skipped(self, member: Member) -> bool:
+        return self.policy.skips_down and not member.serving and member.name not in self.suspects
+
+    def has_passed(self, member: Member) -> bool:
+        seconds = self.policy.min_ready_seconds
+        return member.state == "ready" and (not seconds or self.now >= member.ready_since + seconds)
+
+    def changed_count(self, group: str, watched: Sequence[Member]) -> int:
+        return max(len(watched) - self.groups[group].unchanged, 0)
+
+    def is_proven(self, group: str, watched: Sequence[Member]) -> bool:
+        """Whether the group's first batch has passed."""
+        passed = self.changed_count(group, watched) > 0 and all(map(self.has_passed, watched))
+        return self.groups[group].proven or passed
+
+    def canaries_left(self, group: str, watched: Sequence[Member]) -> int | None:
+        """None if there is no pause ahead."""
+        if not self.policy.canary or self.progress.promoted:
+            return None
+        return max(self.policy.canary - self.changed_count(group, watched), 0)
+
+
+def _retargeted(
+    previous: RolloutProgress, version: Version, members: Sequence[Member], unchanged: Mapping[str, GroupProgress]
+) -> RolloutProgress:
+    """The progress of a new rollout. Changing one group does not release the version that has crashed in another."""
+    halt = previous.halt
+    failed = next((member.group for member in members if halt is not None and member.name == halt.job), None)
+    protects = failed in unchanged and any(member.group == failed and member.state == "outdated" for member in members)
+    return RolloutProgress(target=version.target, halt=halt if protects else None)
+
+
+def _with_suspension(progress: RolloutProgress, reason: SuspensionReason | None, now: float) -> RolloutProgress:
+    if reason == (None if progress.suspended is None else progress.suspended.reason):
+        return progress
+    suspended = None if reason is None else Suspension(reason=reason, since=now)
+    return progress.model_copy(update={"suspended": suspended, "suspended_seconds": progress.seconds_suspended(now)})

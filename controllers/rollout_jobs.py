@@ -1,0 +1,135 @@
+"""Translates jobs and `update` settings into the inputs of `rollout.next_batch`, and its result into words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.rollout import Batch, Failure, Member, Policy, State
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job, JobSpec, LastExit
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProgress
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import ExitCause, signal_name
+
+FAILURE_CAUSES: frozenset[ExitCause] = frozenset({"exited", "probeFailed", "outOfMemory", "shimLost"})
+"""The ends that a job's version is to blame for."""
+
+
+def spec_version(spec: JobSpec) -> str:
+    """Equal for two specs if changing one into the other neither restarts the instance nor reloads its files."""
+    run = run_fingerprint(spec)
+    if spec.reload_signal is None or not spec.files:
+        return run
+    return fingerprint({"run": run, "files": {path: file.content for path, file in spec.files.items()}})
+
+
+def policy_of(owner: Bundle | NodeService, changes: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
+    """`changes` are the current and the wanted spec of each outdated job. A mere restart has no canary."""
+    update = owner.spec.update
+    default_min_ready = GUARDED_MIN_READY_SECONDS if update.on_failure == "undo" else 0.0
+    has_canary = update.canary > 0 and not all(_is_restart(current, wanted) for current, wanted in changes)
+    return Policy(
+        max_unavailable=update.max_unavailable,
+        min_ready_seconds=default_min_ready if update.min_ready_seconds is None else update.min_ready_seconds,
+        canary=update.canary if has_canary else 0,
+        timeout_seconds=update.ready_timeout_seconds,
+        all_at_once=isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce",
+        skips_down=isinstance(owner, NodeService),
+        watches_new_groups=isinstance(owner, NodeService) or bool(owner.status.rollout.target),
+    )
+
+
+def _is_restart(current: JobSpec, wanted: JobSpec) -> bool:
+    restarted = current.model_copy(update={"restarted_at": wanted.restarted_at})
+    return current.restarted_at != wanted.restarted_at and spec_version(restarted) == spec_version(wanted)
+
+
+def is_exempt(spec: JobSpec) -> bool:
+    """Whether the job is not meant to have a ready instance."""
+    return spec.runs_to_completion or spec.schedule is not None or not spec.active
+
+
+def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> Member:
+    status = job.status
+    observed = status.observed_generation == job.generation
+    ready = conditions.find(status.conditions, "Ready")
+    state = "outdated" if outdated else _state(job) if observed else "unready"
+    last = status.last_exit
+    failure = None
+    if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
+        failure = Failure(last.at, _describe_exit(last), excused)
+    return Member(
+        name=job.name,
+        label=label,
+        group=group,
+        state=state,
+        backup=job.spec.role == "backup",
+        serving=is_serving(job),
+        exempt=is_exempt(job.spec) or (observed and not outdated and status.phase == "scheduled"),
+        ready_since=0.0 if ready is None or status.phase == "completed" else ready.last_transition_time,
+        failure=failure,
+        stuck=_stuck(job) if state == "unready" and observed else "",
+        detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
+    )
+
+
+def _state(job: Job) -> State:
+    status = job.status
+    if status.deferred is not None and status.deferred.cause != "move":
+        reason = status.deferred.reason
+        return "busy" if reason == "Busy" else "lastReady" if reason == "LastReady" else "unready"
+    ready = conditions.find(status.conditions, "Ready")
+    is_ready = ready is not None and ready.status == "True" and status.run_fingerprint == run_fingerprint(job.spec)
+    return "ready" if is_ready else "unready"
+
+
+def _stuck(job: Job) -> str:
+    status = job.status
+    if status.verdict is not None:
+        return status.verdict.message
+    if status.deferred is not None and status.deferred.reason in ("FilesRefused", "ReplacementFailed"):
+        return status.deferred.message.rstrip(".")
+    stalled = conditions.find(status.conditions, "Stalled")
+    return stalled.message.partition(". ")[0] if stalled is not None and stalled.status == "True" else ""
+
+
+def _describe_exit(last: LastExit) -> str:
+    """`exit 3 after 25ms`"""
+    if last.cause != "exited" or (last.code is None and last.signal is None):
+        return last.reason or "failed"
+    code = signal_name(last.signal) if last.signal is not None else f"exit {last.code}"
+    return f"{code} after {format_duration(last.ran_seconds)}"
+
+
+def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:
+    """What a rollout that has not halted is waiting for. Empty while its jobs are simply starting."""
+    member = batch.waiting_for
+    if batch.progress.is_paused:
+        return f"paused after the canary: `rmctl promote {owner.ref}` continues"
+    if member is None or member.state in ("missing", "unready"):
+        return ""
+    if member.state == "ready":
+        return f"waiting until {member.label} has been ready for {format_duration(policy.min_ready_seconds)}"
+    return f"{member.label} {member.detail}"
+
+
+def describe_halt(problem: str, owner: Bundle | NodeService, *, has_held_jobs: bool) -> str:
+    """The message of the `Stalled` condition."""
+    undo = f"go back with `rmctl undo {owner.ref}`"
+    if not has_held_jobs:
+        return f"{problem}. Apply a fix, or {undo}"
+    return f"{problem}. Apply a fix, {undo}, or continue anyway with `rmctl promote {owner.ref}`"
+
+
+def rollout_events(before: RolloutProgress, after: RolloutProgress) -> tuple[Event, ...]:
+    if after.halt is not None and (before.halt is None or before.target != after.target):
+        return (Event("RolloutFailed", after.halt.message, "Warning"),)
+    if after.is_paused and not before.is_paused:
+        return (Event("RolloutPaused", "the canary has passed; waiting for `rmctl promote`"),)
+    return ()

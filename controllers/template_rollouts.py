@@ -1,0 +1,39 @@
+"""How far the bundles and node services that use a template are with its current generation."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from rmctl.controllers.expansion import template_names
+from rmctl.controllers.service_jobs import template_name
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus
+from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceStatus
+from rmctl.resources.kinds.rollout import RolloutProgress
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.names import Ref
+
+Stage = Literal["rolling", "paused", "halted", "done"]
+
+
+def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
+    used = template_names(user.spec) if isinstance(user, Bundle) else (template_name(user.name, user.spec),)
+    if user.deleting or template.name not in used:
+        return "done"
+    if user.status.templates.get(template.name) != template.generation:
+        return "rolling"
+    return _stage(user.status.rollout)
+
+
+def templates_to_wake(user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus) -> tuple[Ref, ...]:
+    """The templates for which `stage_of` may change when the user's status is replaced by this one."""
+    before = user.status
+    same = before.templates == status.templates and _stage(before.rollout) == _stage(status.rollout)
+    if not before.observed_generation or (same and not user.deleting):
+        return ()
+    return tuple(Ref("template", name, user.project or PROJECT) for name in {**before.templates, **status.templates})
+
+
+def _stage(rollout: RolloutProgress) -> Stage:
+    if rollout.halt is not None:
+        return "halted"
+    return "paused" if rollout.is_paused else "rolling" if rollout.is_active else "done"
