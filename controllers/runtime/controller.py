@@ -19,6 +19,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.records.origin import Origin
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 
@@ -39,6 +40,10 @@ class Reader(Protocol):
         ...
 
     def by_label(self, kind: str, key: str, value: str, project: str | None = None) -> Sequence[Resource[Any, Any]]: ...
+    def origin(self, resource: Resource[Any, Any]) -> Origin:
+        """How the current generation of the resource was written."""
+        ...
+
     def allocations(
         self, *, uid: str | None = None, node: str | None = None, pool: str | None = None
     ) -> Sequence[Allocation]: ...

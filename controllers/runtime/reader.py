@@ -20,6 +20,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.records.origin import Origin
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, nodes, resources
@@ -27,6 +28,7 @@ from rmctl.store.capacity import device_bookings, ledger, move_slots
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
+from rmctl.store.specs import generations
 
 
 class SnapshotReader:
@@ -46,6 +48,9 @@ class SnapshotReader:
 
     def by_label(self, kind: str, key: str, value: str, project: str | None = None) -> Sequence[Resource[Any, Any]]:
         return resources.labelled(self._tx, kind, key, value, project)
+
+    def origin(self, resource: Resource[Any, Any]) -> Origin:
+        return generations.origin(self._tx, resource)
 
     def allocations(
         self, *, uid: str | None = None, node: str | None = None, pool: str | None = None

@@ -1,4 +1,4 @@
-"""The projects that a token is limited to, the parent of a derived credential, and why an instance ended."""
+"""Project limits and parents of credentials, exit causes, undo guards, and the image digests of a generation."""
 
 from __future__ import annotations
 
@@ -29,3 +29,14 @@ def upgrade() -> None:
     op.add_column("credentials", sa.Column("parent", sa.Text(), nullable=True))
     op.execute(ADOPT)
     op.add_column("instances", sa.Column("cause", sa.Text(), nullable=True))
+    op.add_column("generations", sa.Column("guard", sa.Text(), nullable=True))
+    op.add_column("generations", sa.Column("images", sa.Text(), nullable=True))
+    op.create_table(
+        "undo_guards",
+        sa.Column("id", sa.Text(), nullable=False),
+        sa.Column("document", sa.Text(), nullable=False),
+        sa.Column("outcome", sa.Text(), nullable=True),
+        sa.Column("ended_at", sa.Double(), nullable=True),
+        sa.PrimaryKeyConstraint("id", name=op.f("pk_undo_guards")),
+    )
+    op.create_index(op.f("ix_undo_guards_ended_at"), "undo_guards", ["ended_at"])

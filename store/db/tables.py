@@ -83,6 +83,17 @@ generations = Table(
     Column("problem", Text, nullable=False, server_default=""),
     Column("undone_by", Text),
     Column("undone_at", Double),
+    Column("guard", Text),
+    Column("images", Text),
+)
+undo_guards = Table(
+    "undo_guards",
+    metadata,
+    Column("id", Text, primary_key=True),
+    Column("document", Text, nullable=False),
+    Column("outcome", Text),
+    Column("ended_at", Double),
+    Index("ix_undo_guards_ended_at", "ended_at"),
 )
 deleted_resources = Table(
     "deleted_resources",

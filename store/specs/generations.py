@@ -13,9 +13,10 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import Ref
+from rmctl.resources.records.origin import Origin
 from rmctl.resources.resource import Resource
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import applied
+from rmctl.store.db.tables import applied, undo_guards
 from rmctl.store.db.tables import deleted_resources as deleted_table
 from rmctl.store.db.tables import generations as table
 from rmctl.store.db.transaction import Tx
@@ -83,6 +84,11 @@ _same_spec = prepared(
     .where(table.c.uid == bindparam("u"), table.c.spec == bindparam("s"), table.c.generation < bindparam("g"))
     .order_by(table.c.generation.desc())
     .limit(1)
+)
+_origin = prepared(
+    select(table.c.at, table.c.repeats, undo_guards.c.id, undo_guards.c.ended_at)
+    .select_from(table.outerjoin(undo_guards, undo_guards.c.id == table.c.guard))
+    .where(table.c.uid == bindparam("u"), table.c.generation == bindparam("g"))
 )
 _undo = update(table).where(table.c.uid == bindparam("b_uid"), table.c.undone_at.is_(None))
 _undo_newer = prepared(_undo.where(table.c.generation > bindparam("b_target")))
@@ -162,6 +168,15 @@ def _row(resource: AnyResource) -> dict[str, Any]:
 def of(tx: Tx, uid: str) -> tuple[Generation, ...]:
     """The recorded generations of a resource, newest first."""
     return tuple(_read(tx.execute(_of_uid, {"u": uid})))
+
+
+def origin(tx: Tx, resource: AnyResource) -> Origin:
+    """How the current generation was written. A first generation is neither guarded nor an undo, and needs no read."""
+    values = {"u": resource.uid, "g": resource.generation}
+    row = tx.execute(_origin, values).first() if resource.generation > 1 else None
+    if row is None:
+        return Origin(resource.created_at)
+    return Origin(row.at or resource.created_at, row.id is not None and row.ended_at is None, row.repeats)
 
 
 def find_undone(tx: Tx, resource: AnyResource) -> Generation | None:

@@ -1,0 +1,34 @@
+"""How a rollout relates to undo: whether its failure would be undone, and whether it is itself an undo."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from rmctl.controllers.runtime.controller import Reader
+from rmctl.resources.resource import Resource
+
+
+@dataclass(frozen=True)
+class Change:
+    """The writes behind the version that a bundle or node service is rolling out."""
+
+    guarded: bool = False
+    """`apply --undo-on-failure` wrote the owner or one of its templates, and the server is still watching it."""
+    undo: bool = False
+    """The latest write to the owner or its templates was an undo. It does not pause for a canary."""
+
+    def undone_on_failure(self, on_failure: str) -> bool:
+        """Given `update.onFailure`. If so, `update.minReadySeconds` defaults to 30."""
+        return not self.undo and (self.guarded or on_failure == "undo")
+
+
+def observe_change(owner: Resource[Any, Any], templates: Iterable[Resource[Any, Any]], reader: Reader) -> Change:
+    """For `observe`. `templates` are the existing templates that the owner uses."""
+    origins = [reader.origin(resource) for resource in (owner, *templates)]
+    latest = max(origin.written_at for origin in origins)
+    return Change(
+        guarded=any(origin.guarded for origin in origins),
+        undo=any(origin.repeats is not None and origin.written_at == latest for origin in origins),
+    )
