@@ -63,7 +63,8 @@ class Budget:
                 update = owner.spec.update
                 return cls(update.max_unavailable, update.strategy == "allAtOnce", update.ready_timeout_seconds)
             case NodeService():
-                return cls(owner.spec.update.max_unavailable)
+                timeout = owner.spec.update.ready_timeout_seconds or PERMIT_TIMEOUT_SECONDS
+                return cls(owner.spec.update.max_unavailable, timeout_seconds=timeout)
             case _:
                 return cls()
 
