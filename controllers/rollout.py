@@ -34,7 +34,7 @@ class Failure:
     at: float
     message: str
     excused: bool = False
-    """A job that this one refers to is being disturbed."""
+    """The version is not to blame: an older instance crashed, or a job that it refers to is being disturbed."""
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.rollout import Batch, Failure, Member, Policy, State
+from rmctl.controllers.undo_rules import Change
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import format_duration
@@ -29,11 +30,11 @@ def spec_version(spec: JobSpec) -> str:
     return fingerprint({"run": run, "files": {path: file.content for path, file in spec.files.items()}})
 
 
-def policy_of(owner: Bundle | NodeService, changes: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
-    """`changes` are the current and the wanted spec of each outdated job. A mere restart has no canary."""
+def policy_of(owner: Bundle | NodeService, change: Change, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
+    """`specs` are the current and the wanted spec of each outdated job. An undo or a mere restart has no canary."""
     update = owner.spec.update
-    default_min_ready = GUARDED_MIN_READY_SECONDS if update.on_failure == "undo" else 0.0
-    has_canary = update.canary > 0 and not all(_is_restart(current, wanted) for current, wanted in changes)
+    default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
+    has_canary = update.canary > 0 and not change.undo and not all(_is_restart(*pair) for pair in specs)
     return Policy(
         max_unavailable=update.max_unavailable,
         min_ready_seconds=default_min_ready if update.min_ready_seconds is None else update.min_ready_seconds,
@@ -63,7 +64,8 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
     last = status.last_exit
     failure = None
     if last is not None and last.cause in FAILURE_CAUSES and status.consecutive_failures:
-        failure = Failure(last.at, _describe_exit(last), excused)
+        is_old_run = status.run_fingerprint != run_fingerprint(job.spec)
+        failure = Failure(last.at, _describe_exit(last), excused or is_old_run)
     return Member(
         name=job.name,
         label=label,

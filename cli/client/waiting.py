@@ -13,7 +13,7 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
 from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageProblem
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
-from rmctl.cli.output.terminal import warn
+from rmctl.cli.output.terminal import say, warn
 from rmctl.cli.views.wire import Document, Ready, condition, holds, is_behind, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_duration
 
@@ -32,9 +32,17 @@ MOST_BUNDLES = 64
 STATUSES = {"true": "True", "false": "False", "unknown": "Unknown"}
 
 
-def await_ready(session: Session, targets: Sequence[Target], seconds: float) -> list[Document]:
-    """As `await_goal`, with a warning for each resource that is ready but degraded."""
-    found = await_goal(session, targets, READY, seconds)
+def await_ready(
+    session: Session, targets: Sequence[Target], seconds: float, *, past_canary: bool = False
+) -> list[Document]:
+    """As `await_goal`, with a warning for each resource that is ready but degraded.
+
+    A canary pause ends the wait too, unless `past_canary`: the caller is the one who has to promote it.
+    """
+    found = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
+    for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in found for owner in paused_rollouts(doc)):
+        advice = f"{owner} is paused after its canary. Next: rmctl promote {owner}"
+        say(session.scope_commands(advice, *filter(None, [project])))
     for document in found:
         if holds(document, "ResilienceDegraded"):
             warn(f"{title(document)}: {condition(document, 'ResilienceDegraded').get('message', 'degraded')}")
@@ -149,7 +157,8 @@ class Wait:
         if key in self.seen:
             self.reached.append(self.seen[key])
             name = title(self.seen[key])
-        self.progress.finish(name, self.goal.outcome)
+        is_paused = self.goal == READY_OR_PAUSED and key in self.seen and paused_rollouts(self.seen[key])
+        self.progress.finish(name, "paused" if is_paused else self.goal.outcome)
 
     def _report(self, document: Document) -> None:
         state = ready(document)
@@ -200,6 +209,19 @@ def stalled(document: Document) -> Document:
     return found if current else {}
 
 
+def paused_rollouts(document: Document) -> list[str]:
+    """The owners, as KIND/NAME, whose canary pause this bundle, node service or template is waiting for."""
+    if is_behind(document):
+        return []
+    if document.get("kind") == "template":
+        return list(status(document).get("paused") or ())
+    if document.get("kind") not in ("bundle", "node-service"):
+        return []
+    rollout = status(document).get("rollout") or {}
+    is_paused = (rollout.get("suspended") or {}).get("reason") == "Canary" and not rollout.get("promoted")
+    return [title(document)] if is_paused else []
+
+
 def _is_current(found: Document, document: Document) -> bool:
     observed, generation = found.get("observedGeneration"), metadata(document).get("generation")
     return not isinstance(observed, int) or not isinstance(generation, int) or observed >= generation
@@ -226,6 +248,14 @@ class WaitCondition:
 
     def __str__(self) -> str:
         return self.type if self.status == "True" else f"{self.type}={self.status}"
+
+
+@dataclass(frozen=True)
+class ReadyOrPaused(WaitCondition):
+    """The goal of `--wait`."""
+
+    def reached(self, document: Document) -> bool:
+        return super().reached(document) or (bool(paused_rollouts(document)) and not stalled(document))
 
 
 @dataclass(frozen=True)
@@ -285,6 +315,7 @@ class Value:
 
 Goal = WaitCondition | Created | Gone | Value
 READY = WaitCondition("Ready")
+READY_OR_PAUSED = ReadyOrPaused("Ready")
 
 
 def parse_goal(text: str) -> Goal:

@@ -130,7 +130,8 @@ def _bundle(bundle: Document, _world: World) -> list[Pair]:
     rollout = found.get("rollout") or {}
     if rollout.get("phase", "idle") != "idle":
         updated = f"{rollout.get('updated', 0)} of {rollout.get('total', 0)} updated"
-        pairs.append(("Roll-out", f"{rollout['phase']}, {updated}"))
+        paused = ", paused after the canary" if (rollout.get("suspended") or {}).get("reason") == "Canary" else ""
+        pairs.append(("Roll-out", f"{rollout['phase']}, {updated}{paused}"))
     if isinstance(policy, dict):
         rules = [f"{flag} {policy[flag]}" for flag in ("sameNode", "sameAz", "sameCloud") if flag in policy]
         pool = [f"pool {policy['pool']}"] if policy.get("pool") else []

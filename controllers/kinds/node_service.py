@@ -17,6 +17,7 @@ from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.service_jobs import document_on, expand_service, template_name
 from rmctl.controllers.service_nodes import is_there, selects
 from rmctl.controllers.template_rollouts import templates_to_wake
+from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
@@ -56,6 +57,7 @@ class ServiceView:
     jobs: Mapping[str, Job] = field(default_factory=dict)
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     template_generations: Mapping[str, int] = field(default_factory=dict)
+    change: Change = field(default_factory=Change)
 
 
 class NodeServiceController:
@@ -81,6 +83,7 @@ class NodeServiceController:
             {job.name: job for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
             {template.name: template.spec for template in used},
             {template.name: template.generation for template in used},
+            observe_change(resource, used, reader),
         )
 
     def decide(self, resource: NodeService, view: ServiceView, facts: Facts) -> Decision:
@@ -115,7 +118,9 @@ def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: floa
     nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
     members = [_member(service, name, node, view.jobs.get(name), version) for name, node in nodes.items()]
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
-    policy = policy_of(service, ((spec, made.spec.model_copy(update={"node": spec.node})) for spec in outdated))
+    policy = policy_of(
+        service, view.change, ((spec, made.spec.model_copy(update={"node": spec.node})) for spec in outdated)
+    )
     batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
     halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
     status = service.status.model_copy(

@@ -111,7 +111,7 @@ class RolloutProgress(Frozen):
     @property
     def is_paused(self) -> bool:
         """Whether it is waiting for `rmctl promote` after a canary."""
-        return self.suspended is not None and self.suspended.reason == "Canary"
+        return self.suspended is not None and self.suspended.reason == "Canary" and not self.promoted
 
     def seconds_suspended(self, now: float) -> float:
         """Including the current suspension."""

@@ -58,7 +58,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         one.key.wire: wanted_document(bundle, one.document, jobs.get(one.key.wire), broken=broken is not None)
         for one in expected
     }
-    plan = plan_rollout(bundle, expected, documents, jobs, now, view.neighbours)
+    plan = plan_rollout(bundle, expected, documents, view, now)
     present = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: present(jobs[name]) for name in plan.held}
     addressing = with_addresses(bundle, expected, documents, plan.held, jobs, view.neighbours, present)

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from rmctl.controllers.expansion import Expected
-from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.kinds.bundle.view import BundleView, Neighbours
+from rmctl.controllers.members import PROBES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.rollout import Batch, Member, Policy, Version, next_batch
 from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, is_exempt, member_of, policy_of, spec_version
@@ -15,8 +16,6 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
-
-NO_NEIGHBOURS = Neighbours()
 
 
 @dataclass(frozen=True)
@@ -46,13 +45,14 @@ def plan_rollout(
     bundle: Bundle,
     expected: Sequence[Expected],
     documents: Mapping[str, Document],
-    jobs: Mapping[str, Job],
+    view: BundleView,
     now: float,
-    neighbours: Neighbours = NO_NEIGHBOURS,
 ) -> RolloutPlan:
+    jobs, neighbours = {job.name: job for job in view.jobs}, view.neighbours
     wanted = {made.key.wire: _wanted_spec(made, documents[made.key.wire]) for made in expected}
     members = [_member(bundle, made, wanted[made.key.wire], jobs.get(made.key.wire), neighbours) for made in expected]
-    policy = policy_of(bundle, ((jobs[m.name].spec, wanted[m.name]) for m in members if m.state == "outdated"))
+    outdated = ((jobs[member.name].spec, wanted[member.name]) for member in members if member.state == "outdated")
+    policy = policy_of(bundle, view.change, outdated)
     batch = next_batch(members, _version(expected), policy, bundle.status.rollout, now)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
     rollout = Rollout.of(batch.progress, phase=_phase(batch, members, policy), updated=updated, total=len(members))
@@ -79,7 +79,7 @@ def _member(bundle: Bundle, made: Expected, wanted: JobSpec, job: Job | None, ne
     outdated = spec_version(job.spec) != spec_version(wanted)
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(made, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
-    gets_another_try = job.status.terminal is not None and job.status.history_generation < bundle.generation
+    gets_another_try = job.status.history_generation < bundle.generation
     return replace(member, stuck="") if gets_another_try else member
 
 
@@ -93,11 +93,14 @@ def _uses_disturbed_job(made: Expected, neighbours: Neighbours) -> bool:
 
 
 def _version(expected: Sequence[Expected]) -> Version:
-    """The first job of each replica stands for its entry, so that `count` is not part of the version."""
-    versions: dict[str, list[str]] = {}
+    """The first job of each replica stands for its entry, so that `count` is not part of the version.
+
+    Probes restart nothing, but they are part of it: correcting one has to end the halt that it caused.
+    """
+    versions: dict[str, list[object]] = {}
     for made in expected:
         if made.spec.member == 1:
-            versions.setdefault(made.spec.entry, []).append(spec_version(made.spec))
+            versions.setdefault(made.spec.entry, []).append([spec_version(made.spec), *map(made.document.get, PROBES)])
     groups = {entry: fingerprint({"replicas": replicas})[:16] for entry, replicas in versions.items()}
     return Version(fingerprint(groups)[:16], groups)
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.expansion import BUNDLE_LABEL, run_fingerprint, template_names
 from rmctl.controllers.peers import restarting_peers
 from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.bundle import Bundle
@@ -45,18 +46,19 @@ class BundleView:
     domains: Mapping[str, Domain] = field(default_factory=dict)
     neighbours: Neighbours = Neighbours()
     template_generations: Mapping[str, int] = field(default_factory=dict)
+    change: Change = field(default_factory=Change)
 
 
 def observe(bundle: Bundle, reader: Reader) -> BundleView:
     jobs = tuple(job for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
-    templates, generations = {}, {}
-    for name in template_names(bundle.spec):
-        found = reader.find(Ref("template", name, bundle.project))
-        if isinstance(found, Template) and not found.deleting:
-            templates[name], generations[name] = found.spec, found.generation
+    named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
+    used = [template for template in named if isinstance(template, Template) and not template.deleting]
+    templates = {template.name: template.spec for template in used}
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
-    return BundleView(jobs, templates, domains, _read_neighbours(bundle, jobs, templates, reader), generations)
+    neighbours = _read_neighbours(bundle, jobs, templates, reader)
+    generations = {template.name: template.generation for template in used}
+    return BundleView(jobs, templates, domains, neighbours, generations, observe_change(bundle, used, reader))
 
 
 def _read_neighbours(

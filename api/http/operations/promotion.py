@@ -1,0 +1,55 @@
+"""`POST …/PLURAL/NAME/promote`: continues a rollout past its canary pause, or after a halt."""
+
+from __future__ import annotations
+
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from rmctl.api.http import audit, messages
+from rmctl.api.http.operations.reconcile import action_paths, requested_ref
+from rmctl.api.http.problems import bad_request, conflict
+from rmctl.api.http.threads import Threads
+from rmctl.controllers.rollout import promoted
+from rmctl.controllers.template_rollouts import templates_to_wake
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.names import Ref
+from rmctl.store import queue, resources
+from rmctl.store.db.transaction import Tx
+
+
+class PromotionRoutes:
+    """The route of `rmctl promote`."""
+
+    def __init__(self, threads: Threads) -> None:
+        self._threads = threads
+
+    def routes(self) -> list[Route]:
+        return [Route(path, self.promote, methods=["POST"]) for path in action_paths("promote")]
+
+    async def promote(self, request: Request) -> Response:
+        ref, by = requested_ref(request), messages.caller(request).name
+        await messages.body(request)
+        return messages.json_response(await self._threads.write(lambda tx: promote(tx, ref, by)))
+
+
+def promote(tx: Tx, ref: Ref, by: str) -> Document:
+    """The promotion is part of the rollout's status: it creates no generation, and ends with that rollout."""
+    owner = resources.get(tx, ref)
+    if not isinstance(owner, Bundle | NodeService):
+        raise bad_request(f"{ref} cannot be promoted: only bundles and node services have rollouts")
+    if owner.status.observed_generation != owner.generation:
+        raise conflict(ref, f"generation {owner.generation} has not been reconciled yet", hint=f"rmctl why {ref}")
+    rollout = owner.status.rollout
+    is_pending = rollout.is_active and (rollout.halt is not None or not rollout.promoted)
+    if is_pending:
+        conditions = tuple(c for c in owner.status.conditions if (c.type, c.reason) != ("Stalled", "RolloutFailed"))
+        status = owner.status.model_copy(update={"rollout": promoted(rollout), "conditions": conditions})
+        resources.replace_status(tx, owner, status)
+        for woken in (ref, *templates_to_wake(owner, status)):
+            queue.enqueue(tx, woken)
+        audit.record(tx, ref, owner.uid, f"promoted generation {owner.generation}", by=by)
+    outcome = "promoted" if is_pending else "unchanged"
+    return {"kind": ref.kind, "name": ref.name, "project": ref.project, "outcome": outcome}
