@@ -36,6 +36,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "start": Verb("rmctl.cli.commands.lifecycle", "start", "start stopped jobs"),
         "stop": Verb("rmctl.cli.commands.lifecycle", "stop", "stop scheduling jobs"),
         "restart": Verb("rmctl.cli.commands.lifecycle", "restart", "restart bundles or jobs"),
+        "promote": Verb("rmctl.cli.commands.promote", "promote", "continue a paused or halted rollout"),
         "migrate": Verb("rmctl.cli.commands.migrate", "migrate", "move a job to another node"),
         "migration": Verb("rmctl.cli.commands.migrate", "app", "abort the move of a job"),
     },

@@ -133,6 +133,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
     **_action("reconcile", "operator", "reconcile"),
+    **_action("promote", "operator", "promote"),
     **_action("removal", "admin", "force the removal of"),
     **_action("exec", "admin", "run commands in"),
     f"{ROOT}/nodes/drain": {"POST": Permission("operator", "drain nodes", dry_run=True)},

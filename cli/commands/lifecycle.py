@@ -234,7 +234,10 @@ def wait(
     form = session.output("json", "yaml", "name", "jsonpath")
     targets = named_targets(what, session.kind)
     wanted = parse_goal(goal)
-    found = await_ready(session, targets, limit) if wanted == READY else await_goal(session, targets, wanted, limit)
+    if wanted == READY:
+        found = await_ready(session, targets, limit, past_canary=True)
+    else:
+        found = await_goal(session, targets, wanted, limit)
     if form:
         emit(found[0] if len(targets) == 1 and found else listed(found), form)
         return 0

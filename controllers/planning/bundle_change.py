@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.expansion import Expected, expand, restarts, template_names
 from rmctl.controllers.kinds.bundle.jobs import wanted_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
+from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
@@ -56,7 +57,8 @@ def read_change(reader: SnapshotReader, bundle: Bundle) -> BundleChange:
         made.key.wire: wanted_document(bundle, made.document, jobs.get(made.key.wire), broken=False)
         for made in expected
     }
-    return BundleChange(expected, jobs, plan_rollout(bundle, expected, documents, jobs, reader.now).held)
+    plan = plan_rollout(bundle, expected, documents, BundleView(tuple(jobs.values())), reader.now)
+    return BundleChange(expected, jobs, plan.held)
 
 
 def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:

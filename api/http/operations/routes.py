@@ -11,6 +11,7 @@ from rmctl.api.http.operations.effects import EffectRoutes
 from rmctl.api.http.operations.exec import ExecRoutes
 from rmctl.api.http.operations.hold import HoldRoutes
 from rmctl.api.http.operations.interruptions import InterruptionRoutes
+from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
 from rmctl.api.http.operations.removal import RemovalRoutes
 from rmctl.api.http.operations.secrets import SecretRoutes
@@ -23,6 +24,7 @@ def routes(services: Services, threads: Threads) -> list[Route]:
     """Must come before the routes of resources, which match some of the same paths."""
     return [
         *ReconcileRoutes(threads).routes(),
+        *PromotionRoutes(threads).routes(),
         *UndoRoutes(services, threads).routes(),
         *InterruptionRoutes(threads).routes(),
         *HoldRoutes(services, threads).routes(),
