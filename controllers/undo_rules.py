@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rmctl.controllers.runtime.controller import Reader
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.resource import Resource
 
 
@@ -18,6 +19,8 @@ class Change:
     """`apply --undo-on-failure` wrote the owner or one of its templates, and the server is still watching it."""
     undo: bool = False
     """The latest write to the owner or its templates was an undo. It does not pause for a canary."""
+    restorable: tuple[ImagePin, ...] = ()
+    """For an undo, the digests of earlier versions, the best match first."""
 
     def undone_on_failure(self, on_failure: str) -> bool:
         """Given `update.onFailure`. If so, `update.minReadySeconds` defaults to 30."""
@@ -28,7 +31,7 @@ def observe_change(owner: Resource[Any, Any], templates: Iterable[Resource[Any, 
     """For `observe`. `templates` are the existing templates that the owner uses."""
     origins = [reader.origin(resource) for resource in (owner, *templates)]
     latest = max(origin.written_at for origin in origins)
-    return Change(
-        guarded=any(origin.guarded for origin in origins),
-        undo=any(origin.repeats is not None and origin.written_at == latest for origin in origins),
-    )
+    undo = any(origin.repeats is not None and origin.written_at == latest for origin in origins)
+    restored = origins[0].repeats if origins[0].written_at == latest else None
+    restorable = tuple(reader.pinned_images(owner.uid, restored)) if undo else ()
+    return Change(any(origin.guarded for origin in origins), undo, restorable)

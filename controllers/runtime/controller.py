@@ -10,6 +10,7 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
@@ -42,6 +43,10 @@ class Reader(Protocol):
     def by_label(self, kind: str, key: str, value: str, project: str | None = None) -> Sequence[Resource[Any, Any]]: ...
     def origin(self, resource: Resource[Any, Any]) -> Origin:
         """How the current generation of the resource was written."""
+        ...
+
+    def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
+        """The image digests in an owner's history: first those of the `preferred` generation, then the newest."""
         ...
 
     def allocations(

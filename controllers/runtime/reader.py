@@ -11,6 +11,7 @@ from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
@@ -52,6 +53,9 @@ class SnapshotReader:
 
     def origin(self, resource: Resource[Any, Any]) -> Origin:
         return generations.origin(self._tx, resource)
+
+    def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
+        return generations.pinned_images(self._tx, uid, preferred)
 
     def allocations(
         self, *, uid: str | None = None, node: str | None = None, pool: str | None = None

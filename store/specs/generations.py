@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -12,6 +12,9 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.image_pin import ImagePin
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
 from rmctl.resources.records.origin import Origin
 from rmctl.resources.resource import Resource
@@ -23,6 +26,7 @@ from rmctl.store.db.transaction import Tx
 
 KEPT = 10
 """Generations of one resource, with the present one."""
+MAX_PINS_PER_ENTRY = KEPT
 KEPT_DELETED_SECONDS = 86_400.0
 OPERATIONS = frozenset({"migration", "drain", "interruption"})
 """Kinds that do something once. They have no history, and neither have jobs, which belong to their bundle."""
@@ -48,6 +52,8 @@ class Generation:
     problem: str
     undone_by: str | None
     undone_at: float | None
+    images: tuple[ImagePin, ...] = ()
+    """Newest first. A change of a template gives an entry another version within the same generation."""
 
 
 class Deleted(NamedTuple):
@@ -90,6 +96,10 @@ _origin = prepared(
     .select_from(table.outerjoin(undo_guards, undo_guards.c.id == table.c.guard))
     .where(table.c.uid == bindparam("u"), table.c.generation == bindparam("g"))
 )
+_images = prepared(
+    select(table.c.generation, table.c.images).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc())
+)
+_set = prepared(update(table).where(table.c.uid == bindparam("b_uid"), table.c.generation == bindparam("b_number")))
 _undo = update(table).where(table.c.uid == bindparam("b_uid"), table.c.undone_at.is_(None))
 _undo_newer = prepared(_undo.where(table.c.generation > bindparam("b_target")))
 _forget = prepared(delete(table).where(table.c.uid == bindparam("u")))
@@ -148,9 +158,38 @@ def problem(resource: AnyResource) -> str:
 
 
 def note_status(tx: Tx, old: AnyResource, new: AnyResource) -> None:
-    """Record since when a generation was ready that is not ready any more. While it is, its condition says so."""
+    """Record since when a generation was ready that is not ready any more, and its image digests.
+
+    While a generation is ready, its condition says since when.
+    """
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)
+    if isinstance(new, Bundle | NodeService) and any(pin.digest for pin in new.status.images):
+        is_recorded = old.status.images == new.status.images and old.status.observed_generation == new.generation
+        if not is_recorded:
+            _record_images(tx, new, [pin for pin in new.status.images if pin.digest])
+
+
+def _record_images(tx: Tx, owner: AnyResource, current: Sequence[ImagePin]) -> None:
+    recorded = {row.generation: row.images for row in tx.execute(_images, {"u": owner.uid})}
+    if owner.generation not in recorded:
+        close(tx, owner)
+    entries: dict[str, dict[str, ImagePin]] = {}
+    for pin in (*current, *_pins(recorded.get(owner.generation))):
+        entries.setdefault(pin.entry, {}).setdefault(pin.version, pin)
+    pins = [pin for versions in entries.values() for pin in list(versions.values())[:MAX_PINS_PER_ENTRY]]
+    text = json.dumps([pin.model_dump(mode="json", by_alias=True, exclude={"restarted_at"}) for pin in pins])
+    tx.write(_set, {"b_uid": owner.uid, "b_number": owner.generation, "images": text})
+
+
+def pinned_images(tx: Tx, uid: str, preferred: int | None) -> tuple[ImagePin, ...]:
+    """The recorded digests of all generations: first those of the `preferred` one, then from newest to oldest."""
+    rows = sorted(tx.execute(_images, {"u": uid}), key=lambda row: row.generation != preferred)
+    return tuple(pin for row in rows for pin in _pins(row.images))
+
+
+def _pins(text: str | None) -> tuple[ImagePin, ...]:
+    return tuple(map(ImagePin.model_validate, json.loads(text or "[]")))
 
 
 def ready_since(resource: AnyResource) -> float | None:
@@ -202,6 +241,7 @@ def _read(rows: Any) -> Iterator[Generation]:
             row.problem,
             row.undone_by,
             row.undone_at,
+            _pins(row.images),
         )
 
 

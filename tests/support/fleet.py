@@ -95,6 +95,10 @@ class Fleet:
         """Start an agent that has joined before, with its stored credential."""
         return self._started("agent", "--node", name, *flags)
 
+    def background(self, *words: str) -> Popen:
+        """Start a client, and wait for the first line of its output."""
+        return self._started(*words).popen
+
     @contextmanager
     def opened(self, *words: str) -> Iterator[str]:
         """The address that `rmctl open` prints, while its proxy runs."""

@@ -30,6 +30,7 @@ from rmctl.controllers.expansion import template_names
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, job_key
@@ -100,7 +101,7 @@ class UndoRoutes:
             else:
                 answer = {"kind": "BatchResult", "items": [batch.result_document(written) for written in results]}
             for (step, written), item in zip(done, answer["items"], strict=True):
-                item |= _generations(step, written)
+                item.update(_generations(step, written))
             texts = [batch.about(written.resource.ref, text) for written in results for text in written.warnings]
             return {"apiVersion": "rmctl/v1", **answer}, (*pause_warnings(tx), *texts)
 
@@ -383,6 +384,16 @@ def _generation_document(generation: Generation, older: Generation | None, live:
         document["readyTime"] = rfc3339(ready_at)
     if problem:
         document["problem"] = problem
+    if generation.images:
+        document["images"] = _images_document(generation.images)
     if generation.undone_at is not None:
         document |= {"undoneBy": generation.undone_by, "undoneTime": rfc3339(generation.undone_at)}
     return {**document, "spec": generation.document}
+
+
+def _images_document(pins: Sequence[ImagePin]) -> list[Document]:
+    """The digest that each entry had last."""
+    latest: dict[str, ImagePin] = {}
+    for pin in pins:
+        latest.setdefault(pin.entry, pin)
+    return [pin.model_dump(mode="json", include={"entry", "image", "digest"}) for pin in latest.values()]

@@ -22,7 +22,6 @@ from rmctl.store.specs import generations
 from rmctl.store.specs.undo_guards import Guard, Member, Outcome
 
 Stored = Resource[Any, Any]
-HALTED = "RolloutFailed"
 
 
 @dataclass(frozen=True)
@@ -100,7 +99,7 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
     present = [(state.live, state) for state in observed if state.live is not None]
     for live, state in present:
         stall = None if state.stale else _current(live, "Stalled")
-        if stall is not None and stall.status == "True" and (guard.deadline is not None or stall.reason == HALTED):
+        if stall is not None and stall.status == "True" and (guard.deadline is not None or _is_halted(live)):
             return Undo(f"{_name(live)} is stalled ({stall.reason}): {stall.message}", _name(live))
     unready = [(live, state.suspension) for live, state in present if state.stale or not _is_ready(live)]
     if not unready:
@@ -131,6 +130,10 @@ def _current(resource: Stored, type_: str) -> Condition | None:
 
 def _is_ready(resource: Stored) -> bool:
     return generations.ready_since(resource) is not None
+
+
+def _is_halted(resource: Stored) -> bool:
+    return isinstance(resource, Bundle | NodeService) and resource.status.rollout.halt is not None
 
 
 def _why(resource: Stored) -> str:

@@ -12,11 +12,12 @@ from rmctl.cli.client.targets import single_target
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out_lines, say
+from rmctl.cli.views.details import SHORT_DIGEST
 from rmctl.cli.views.wire import World, moment
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.records.messages import shortened
 
-HEADER = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
+HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
 PRIVATE = (".env", ".parameters", ".files")
 """Parts of fields whose values are not shown in the table: they may be secret, or long."""
 LONGEST_VALUE = 40
@@ -36,7 +37,12 @@ def history(
         emit(answer, form)
         return 0
     world = World(session.now())
-    out_lines(lines([HEADER, *(_cells(item, world) for item in answer.get("items", []))]))
+    items = answer.get("items", [])
+    rows = [HEADER, *(_cells(item, world) for item in items)]
+    if any(item.get("images") for item in items):
+        digests = ("DIGEST", *map(_digests, items))
+        rows = [(*row[:3], digest, *row[3:]) for row, digest in zip(rows, digests, strict=True)]
+    out_lines(lines(rows))
     left = world.since(answer.get("restorableUntil"))
     if left is not None:
         say(session.scope_commands(f"{target} is deleted; for {format_duration(-left)} more: rmctl undo {target}"))
@@ -52,6 +58,12 @@ def _cells(item: Item, world: World) -> tuple[str, ...]:
         _changed(item),
         _result(item),
     )
+
+
+def _digests(item: Item) -> str:
+    images = item.get("images") or ()
+    short = [(image.get("entry"), str(image.get("digest"))[:SHORT_DIGEST]) for image in images]
+    return ", ".join(f"{entry}={digest}" if len(short) > 1 else digest for entry, digest in short) or "-"
 
 
 def _changed(item: Item) -> str:

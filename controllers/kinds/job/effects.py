@@ -12,6 +12,7 @@ from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_entry import Container
 from rmctl.resources.kinds.job_references import Place, reference_values
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.images import name_of
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, OWN_PORT, RUN_TIME, with_values
 
 PROVIDER = "agents"
@@ -38,8 +39,9 @@ PLACEMENT_FIELDS = {
     "peers",
     "placing_stopped",
     "history_generation",
+    "image_digest",
 }
-"""Fields of a job's spec that matter only to placement and are not sent to the agent."""
+"""Fields of a job's spec that are not sent to the agent as part of it. Most matter only to placement."""
 
 
 def start(
@@ -62,8 +64,8 @@ def start(
     status = status or job.status
     if status.next_node == node:
         order["pulled"] = True
-    if status.image_digest is not None:
-        order["imageDigest"] = status.image_digest
+    if (digest := job.spec.image_digest or status.image_digest) is not None:
+        order["imageDigest"] = digest
     values = reference_values(job.spec.peers)
     order |= filled_values(job.spec)
     if status.schedule is not None and status.schedule.run is not None:
@@ -115,8 +117,10 @@ def pull(job: Job, node: str) -> Effect:
     """The order to get the image of the present spec, for its next run."""
     chosen = job.spec.container or Container()
     login = {} if chosen.login is None else {"login": chosen.login.model_dump(mode="json")}
-    request = {"image": job.spec.image, "project": job.project, **login}
-    always = {"always": True} if chosen.pull == "always" else {}
+    digest = job.spec.image_digest
+    image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
+    request = {"image": image, "project": job.project, **login}
+    always = {"always": True} if chosen.pull == "always" and digest is None else {}
     return Effect(PULL, f"{pull_keys(job)}{node}", PROVIDER, {**request, **always}, target=node)
 
 
