@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
+from rmctl.controllers.image_pins import pin_service, with_digest
 from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.rollout import Member, Version, next_batch
@@ -23,6 +24,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
@@ -122,18 +124,22 @@ def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: floa
         service, view.change, ((spec, made.spec.model_copy(update={"node": spec.node})) for spec in outdated)
     )
     batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
+    images = pin_service(service, made.spec, view.jobs.values(), view.change.restorable)
     halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
     status = service.status.model_copy(
         update={
             "rollout": ServiceRollout.of(batch.progress, updating=awaited, failed="" if halt is None else halt.message),
             "updated": sum(member.state == "ready" for member in members),
+            "images": images,
             "needs": _needs(service, made),
         }
     )
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
     written = (*(name for name in nodes if name not in view.jobs), *batch.release)
+    current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
+    written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
     leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
-    children = (*(_job_on(service, nodes[name], made, version) for name in written), *leaving)
+    children = (*(_job_on(service, nodes[name], made, version, images) for name in written), *leaving)
     return Decision(
         status,
         children=children,
@@ -161,10 +167,10 @@ def _progress(service: NodeService) -> RolloutProgress:
     return RolloutProgress(target=stored.target, awaited=awaited, halt=halt)
 
 
-def _job_on(service: NodeService, node: Node, made: Expected, version: str) -> Apply:
+def _job_on(service: NodeService, node: Node, made: Expected, version: str, images: Sequence[ImagePin]) -> Apply:
     return Apply(
         Ref("job", job_name_on(service.name, node.name), PROJECT),
-        document_on(made, node.name, node.spec.pool, service.generation),
+        with_digest(document_on(made, node.name, node.spec.pool, service.generation), images),
         labels={**made.labels, BUNDLE_LABEL: service.name, JOB_LABEL: node.name, VERSION_LABEL: version},
         finalizers=(INSTANCE_FINALIZER,),
     )

@@ -8,6 +8,7 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
@@ -187,6 +188,8 @@ class BundleStatus(Status):
     an entry."""
     rollout: Rollout = Rollout()
     """The progress of the latest change."""
+    images: tuple[ImagePin, ...] = ()
+    """The image digest of each entry that names its image by a tag, except cron jobs."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of each template that this status is based on, by name."""
     broken: Broken | None = None

@@ -80,6 +80,9 @@ class JobSpec(Work, Spec):
     """The entry's `runToCompletion`."""
     images: tuple[Text, ...] = ()
     """The job's `image` and its template's `images`. The scheduler prefers nodes that have them."""
+    image_digest: Text | None = None
+    """The digest that `image` stands for in this version of the entry. New instances request it; a running one is not
+    restarted for it."""
     node: Text | None = None
     """The node that the job is pinned to."""
     peers: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)

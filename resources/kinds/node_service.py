@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.alert import valid_selector
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Frozen, Int, Number, Text, Timestamp
@@ -157,6 +158,8 @@ class NodeServiceStatus(Status):
     """The first 20 selected nodes on which the job is not running."""
     rollout: ServiceRollout = ServiceRollout()
     """The progress of the latest change."""
+    images: tuple[ImagePin, ...] = ()
+    """The image digest of the current version, if the job names its image by a tag."""
     templates: dict[Text, Int] = Field(default_factory=dict)
     """The generation of the template that this status is based on, by name."""
     needs: Needs | None = None

@@ -7,6 +7,7 @@ from functools import partial
 from typing import ClassVar
 
 from rmctl.controllers.expansion import Expected
+from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
 from rmctl.controllers.kinds.bundle.ending import deletion_time
@@ -58,13 +59,14 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         one.key.wire: wanted_document(bundle, one.document, jobs.get(one.key.wire), broken=broken is not None)
         for one in expected
     }
+    images, documents = pin_bundle(bundle, expected, documents, jobs, view.change.restorable)
     plan = plan_rollout(bundle, expected, documents, view, now)
     present = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: present(jobs[name]) for name in plan.held}
     addressing = with_addresses(bundle, expected, documents, plan.held, jobs, view.neighbours, present)
     children = changes(bundle, expected, addressing.documents, jobs)
     status = _status(bundle, view, expected, broken, replace(plan, waiting=addressing.waiting))
-    status = status.model_copy(update={"uses": addressing.uses})
+    status = status.model_copy(update={"uses": addressing.uses, "images": images})
     if not children:
         status = status.model_copy(update={"delete_at": deletion_time(bundle, view.jobs, now)})
     requeue_after = None if plan.next_check is None else max(plan.next_check - now, 0.0)
@@ -113,6 +115,7 @@ def _status(
         jobs=job_counts,
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
+        images=bundle.status.images,
         templates=dict(view.template_generations),
         broken=broken,
     )
