@@ -56,7 +56,7 @@ def plan_rollout(
     batch = next_batch(members, _version(expected), policy, bundle.status.rollout, now)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
     rollout = Rollout.of(batch.progress, phase=_phase(batch, members, policy), updated=updated, total=len(members))
-    backup_problem = _unschedulable_backup(members, jobs) if rollout.phase == "backup" and batch.held else ""
+    backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     plan = RolloutPlan(rollout, batch.held, batch.next_check, backup_problem=backup_problem)
     if rollout.halt is None:
         return replace(plan, progress=describe_wait(batch, policy, bundle))

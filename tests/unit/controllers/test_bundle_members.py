@@ -95,7 +95,7 @@ def test_a_member_that_is_not_ready_in_time_stops_the_change_and_each_one_that_i
     stalled = on.said("Stalled")
     assert stalled is not None
     assert stalled[1] == "RolloutFailed"
-    why = "ch/primary/web-2 was not ready with the new spec within 1m; the others keep their old one"
+    why = "ch/primary/web-2: not ready with the new spec within 1m: said by its controller; 1 of 3 jobs unchanged"
     assert stalled[2].startswith(why)
     assert changed(on) == ["primary.web", "primary.web-2"]
     on.job("ch.primary.web-2").run()

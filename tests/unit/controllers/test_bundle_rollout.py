@@ -5,6 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
+from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.rollout_jobs import policy_of
+from rmctl.controllers.undo_rules import Change
+from rmctl.resources.kinds.bundle import Rollout
+from rmctl.resources.kinds.job import Deferral, LastExit, Permit
+from rmctl.resources.kinds.job_files import digest_of
+from rmctl.resources.kinds.rollout import Halt, Suspension
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import ExitCause
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import CEILING, BundleStage
 
@@ -53,7 +64,7 @@ def test_a_backup_that_is_not_ready_in_time_stops_the_roll_out() -> None:
     stalled = on.said("Stalled")
     assert stalled is not None
     assert stalled[:2] == ("True", "RolloutFailed")
-    assert stalled[2].startswith("the backup was not ready with the new spec within 1m; the primary keeps its old one")
+    assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m: said by its controller; 1 of 2")
 
 
 def test_a_backup_given_up_at_the_new_spec_stops_the_roll_out() -> None:
@@ -75,9 +86,11 @@ def test_all_at_once_is_all_at_once() -> None:
     assert (commands(on), on.bundle.status.rollout.phase) == ({"backup": NEW, "primary": NEW}, "all")
 
 
-def test_a_primary_that_is_down_is_not_held_back() -> None:
+def test_a_primary_that_is_down_changes_before_the_backup_that_serves() -> None:
     on = changed()
     on.job("ch.primary.web", "backoff", (False, "CrashLooping")).run()
+    assert commands(on) == {"backup": OLD, "primary": NEW}
+    on.all().run()
     assert commands(on) == {"backup": NEW, "primary": NEW}
 
 
@@ -109,9 +122,8 @@ def test_a_backup_without_a_place_says_so_and_what_would_help() -> None:
     on.run()
     stalled = on.said("Stalled")
     assert stalled is not None
-    assert stalled[2].startswith(
-        f"the backup was not ready with the new spec within 1m; the primary keeps its old one: {why}"
-    )
+    assert stalled[2].startswith("ch/backup/web: not ready with the new spec within 1m")
+    assert on.said() == ("False", "NoFit", held)
 
 
 def test_a_deletion_that_waits_for_a_silent_node_tells_the_way_out() -> None:
@@ -125,3 +137,127 @@ def test_a_deletion_that_waits_for_a_silent_node_tells_the_way_out() -> None:
     assert said is not None
     way_out = "ch/primary/web stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
     assert said[2] == f"is being deleted: 1 job left to stop; {way_out}"
+
+
+def three(**update: Any) -> BundleStage:
+    return BundleStage.of(a_job_entry(count=3), update=update).up()
+
+
+def with_new_command(on: BundleStage) -> list[str]:
+    return [job.spec.job_name for job in on.jobs.values() if job.spec.command == NEW]
+
+
+def crash(on: BundleStage, name: str, cause: ExitCause = "exited") -> BundleStage:
+    last = LastExit(at=on.now, code=1, ran_seconds=15, cause=cause)
+    return on.job(name, "backoff", (False, "Recovering"), consecutive_failures=1, last_exit=last)
+
+
+def test_a_crash_of_a_changed_job_stalls_the_bundle_and_says_what_would_help() -> None:
+    on = three().change(a_job_entry(count=3, command=["new"]))
+    on.run()
+    decision = crash(on.seen(), "ch.primary.web").run()
+    problem = "ch/primary/web: exit 1 after 15s"
+    advice = "Apply a fix, go back with `rmctl undo bundle/ch`, or continue anyway with `rmctl promote bundle/ch`"
+    assert on.said("Stalled") == ("True", "RolloutFailed", f"{problem}; 2 of 3 jobs unchanged. {advice}")
+    assert decision.events == (Event("RolloutFailed", problem, "Warning"),)
+
+
+def test_the_loss_of_a_node_does_not_halt() -> None:
+    on = three().change(a_job_entry(count=3, command=["new"]))
+    on.run()
+    crash(on.seen(), "ch.primary.web", "nodeLost").run()
+    assert on.said("Stalled") is None
+
+
+def test_a_crash_in_a_new_bundle_does_not_halt_but_one_in_a_new_entry_does() -> None:
+    on = BundleStage.of()
+    on.run()
+    crash(on, "ch.primary.web").run()
+    assert on.said("Stalled") is None
+    on.change(a_job_entry(), a_job_entry("db")).run()
+    crash(on.seen(), "ch.primary.db").run()
+    assert on.bundle.status.rollout.halt == Halt(
+        reason="Failed", job="ch.primary.db", message="ch/primary/db: exit 1 after 15s"
+    )
+
+
+def test_correcting_a_probe_ends_the_halt() -> None:
+    on = three().change(a_job_entry(count=3, command=["new"], readiness={"tcp": 80}))
+    on.run()
+    crash(on.seen(), "ch.primary.web", "probeFailed").run()
+    on.change(a_job_entry(count=3, command=["new"], readiness={"tcp": 8080})).run()
+    assert (on.said("Stalled"), with_new_command(on)) == (None, ["web"])
+
+
+def test_a_crash_does_not_count_while_a_referenced_job_holds_a_permit() -> None:
+    uses_db = {"env": {"DB": "${job.db.address}"}}
+    on = BundleStage.of(a_job_entry(**uses_db), a_job_entry("db")).up()
+    on.job("ch.primary.db", node="node-a")
+    on.neighbours = Neighbours({"ch": tuple(on.jobs.values())}, {"node-a": "10.0.0.1"})
+    on.change(a_job_entry(command=["new"], **uses_db), a_job_entry("db")).run()
+    on.job("ch.primary.db", disruption=Permit(cause="move", since=on.now, deadline=on.now + 600, instance="i"))
+    on.neighbours = replace(on.neighbours, jobs={"ch": tuple(on.jobs.values())})
+    crash(on, "ch.primary.web").run()
+    assert (with_new_command(on), on.bundle.status.rollout.halt) == (["web"], None)
+
+
+def test_reloaded_files_reach_one_job_at_a_time() -> None:
+    on = BundleStage.of(a_job_entry(count=3, files={"c": "one"}, reloadSignal="HUP")).up()
+    on.change(a_job_entry(count=3, files={"c": "two"}, reloadSignal="HUP")).run()
+    assert [job.spec.files["c"].digest == digest_of("two") for job in on.jobs.values()] == [True, False, False]
+
+
+@pytest.mark.parametrize("fields", [{"runToCompletion": True}, {"schedule": "0 * * * *"}])
+def test_work_that_has_an_end_is_not_waited_for(fields: dict[str, Any]) -> None:
+    on = BundleStage.of(a_job_entry(count=2, **fields), update={"minReadySeconds": 30}).up()
+    on.change(a_job_entry(count=2, command=["new"], **fields)).run()
+    assert (with_new_command(on), on.bundle.status.rollout.phase) == (["web", "web-2"], "idle")
+
+
+def test_a_job_that_is_waiting_for_a_permit_suspends_the_rollout() -> None:
+    on = three().change(a_job_entry(count=3, command=["new"]))
+    on.run()
+    busy = Deferral(cause="update", reason="Busy", message="ch/primary/web-2 is moving")
+    on.seen().job("ch.primary.web", "running", (False, "Busy"), deferred=busy, kept=True).run()
+    assert on.bundle.status.rollout.suspended == Suspension(reason="Busy", since=on.now)
+
+
+@pytest.mark.parametrize(
+    ("update", "change", "expected"),
+    [
+        ({"canary": 1}, Change(), (0, 1)),
+        ({"canary": 1}, Change(guarded=True), (30, 1)),
+        ({"canary": 1, "onFailure": "undo"}, Change(), (30, 1)),
+        ({"canary": 1, "onFailure": "undo"}, Change(undo=True), (0, 0)),
+        ({"minReadySeconds": 0}, Change(guarded=True), (0, 0)),
+    ],
+)
+def test_an_undo_sets_the_defaults(update: dict[str, Any], change: Change, expected: tuple[int, int]) -> None:
+    on = three(**update)
+    spec = on.jobs["ch.primary.web"].spec
+    policy = policy_of(on.bundle, change, [(spec, spec.model_copy(update={"command": NEW}))])
+    assert (policy.min_ready_seconds, policy.canary) == expected
+
+
+def test_a_restart_does_not_pause_and_does_not_get_a_paused_version_past_its_canary() -> None:
+    on = three(canary=1).change(restartedAt="2026-01-01T00:00:00Z")
+    for _ in range(4):
+        on.run()
+        on.all()
+    assert on.said() == ("True", "AllRunning", "3 of 3 jobs run")
+    on.change(a_job_entry(count=3, command=["new"])).run()
+    on.all().change(restartedAt="2026-01-02T00:00:00Z").run()
+    on.all().run()
+    paused = "1 of 3 jobs run the new spec; paused after the canary: `rmctl promote bundle/ch` continues"
+    assert (with_new_command(on), on.said()) == (["web"], ("False", "RollingOut", paused))
+
+
+def test_a_rollout_that_an_older_release_began_continues() -> None:
+    on = three().change(a_job_entry(count=3, command=["new"]))
+    on.run()
+    stored = Rollout(phase="primary", total=3, since=on.now, target="0123456789abcdef")
+    on.bundle = replace(on.bundle, status=on.bundle.status.model_copy(update={"rollout": stored}))
+    on.seen().job("ch.primary.web", "starting", (False, "Starting")).run()
+    assert with_new_command(on) == ["web"]
+    on.job("ch.primary.web").run()
+    assert with_new_command(on) == ["web", "web-2"]

@@ -14,7 +14,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
-from rmctl.resources.kinds.node_service import NodeService, NodeServiceSpec, NodeServiceStatus
+from rmctl.resources.kinds.node_service import NodeService, NodeServiceSpec, NodeServiceStatus, ServiceRollout
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
@@ -91,7 +91,7 @@ class Stage:
         return self.report(node, condition("Ready", True, "Running", f"runs on {node}"), phase="running")
 
     def fails(self, node: str) -> Stage:
-        last = LastExit(at=NOW, code=3, ran_seconds=2)
+        last = LastExit(at=NOW + self.generation, code=3, ran_seconds=2)
         waits = condition("Ready", False, "Recovering", "is restarting: exit 3 after 2s")
         return self.report(node, waits, phase="backoff", consecutive_failures=1, last_exit=last)
 
@@ -208,7 +208,10 @@ def test_the_first_node_that_fails_stops_the_change_for_good():
     stage.run()
     decision = stage.fails("a").run()
     assert decision.events == (Event("RolloutFailed", "a: exit 3 after 2s", "Warning"),)
-    way_out = "Fix the cause, then re-apply the node-service or run `rmctl restart node-service/ship`"
+    way_out = (
+        "Apply a fix, go back with `rmctl undo node-service/ship`, "
+        "or continue anyway with `rmctl promote node-service/ship`"
+    )
     assert stage.says("Stalled") == ("True", "RolloutFailed", f"a: exit 3 after 2s. {way_out}")
     assert stage.says() == ("False", "RolloutFailed", "failed on a: exit 3 after 2s; 2 nodes left as before")
     assert stage.ready("a").run().children == ()
@@ -269,3 +272,27 @@ def test_its_jobs_are_deleted_first():
     stage.deleted = True
     assert stage.run().children == (Delete(Ref("job", "ship.primary.a", "default")),)
     assert stage.run().finalizers == ()
+
+
+def test_the_version_label_is_that_of_earlier_releases():
+    stage = Stage.of("a", update={"canary": 1, "minReadySeconds": 5, "onFailure": "undo", "readyTimeoutSeconds": 9})
+    assert stage.jobs["ship.primary.a"].labels["rmctl/version"] == ""
+
+
+@pytest.mark.parametrize(("failed", "on_b"), [("", "new"), ("a: exit 3 after 2s", "ship")])
+def test_a_rollout_that_an_older_release_began_continues_or_stays_halted(failed, on_b):
+    stage = Stage.of("a", "b").change("new")
+    stage.run()
+    stored = ServiceRollout(target=stage.status.rollout.target, updating=("ship.primary.a",), failed=failed)
+    stage.status = stage.status.model_copy(update={"rollout": stored})
+    assert stage.waits("a").run().children == ()
+    stage.ready("a").run()
+    assert (stage.commands(), stage.status.rollout.failed) == ({"a": "new", "b": on_b}, failed)
+
+
+def test_a_canary_pauses_the_change():
+    stage = Stage.of("a", "b", "c").change("new", update={"canary": 1})
+    stage.run()
+    assert stage.ready("a").run().children == ()
+    paused = "1 of 3 nodes updated; paused after the canary: `rmctl promote node-service/ship` continues"
+    assert stage.says() == ("False", "RollingOut", paused)

@@ -15,7 +15,7 @@ def a_template(status: TemplateStatus | None = None, generation: int = 1) -> Tem
 
 
 def test_a_template_is_valid_as_it_was_taken() -> None:
-    decision = TemplateController().decide(a_template(), None, Facts(now=0))
+    decision = TemplateController().decide(a_template(), (), Facts(now=0))
     assert decision.wake == ()
     assert decision.status == TemplateStatus(
         observed_generation=1,
