@@ -130,7 +130,7 @@ class _Rollout:
         suspects = {job.name for job in previous.awaited} | ({previous.halt.job} if previous.halt else set())
         groups = {name: group for name, group in previous.groups.items() if version.groups.get(name) == group.version}
         progress = _retargeted(previous, version, members, groups) if is_new else previous
-        ignored = {member.name for member in members if member.group in groups} & set(previous.ignored)
+        ignored = {m.name for m in members if m.group in groups and m.state != "outdated"} & set(previous.ignored)
         for name, digest in version.groups.items():
             own = [member for member in members if member.group == name]
             created = is_new and policy.watches_new_groups and all(member.state == "missing" for member in own)

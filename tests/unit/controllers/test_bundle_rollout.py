@@ -207,7 +207,7 @@ def test_reloaded_files_reach_one_job_at_a_time() -> None:
     assert [job.spec.files["c"].digest == digest_of("two") for job in on.jobs.values()] == [True, False, False]
 
 
-@pytest.mark.parametrize("fields", [{"runToCompletion": True}, {"schedule": "0 * * * *"}])
+@pytest.mark.parametrize("fields", [{"runToCompletion": True}, {"schedule": {"cron": "0 * * * *"}}])
 def test_work_that_has_an_end_is_not_waited_for(fields: dict[str, Any]) -> None:
     on = BundleStage.of(a_job_entry(count=2, **fields), update={"minReadySeconds": 30}).up()
     on.change(a_job_entry(count=2, command=["new"], **fields)).run()

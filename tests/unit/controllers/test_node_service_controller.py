@@ -276,7 +276,7 @@ def test_its_jobs_are_deleted_first():
 
 def test_the_version_label_is_that_of_earlier_releases():
     stage = Stage.of("a", update={"canary": 1, "minReadySeconds": 5, "onFailure": "undo", "readyTimeoutSeconds": 9})
-    assert stage.jobs["ship.primary.a"].labels["rmctl/version"] == ""
+    assert stage.jobs["ship.primary.a"].labels["rmctl/version"] == "0d931d9e7b180a8b"
 
 
 @pytest.mark.parametrize(("failed", "on_b"), [("", "new"), ("a: exit 3 after 2s", "ship")])
