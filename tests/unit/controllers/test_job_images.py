@@ -260,3 +260,16 @@ def test_volumes_of_a_deleted_node_need_a_decision() -> None:
 def test_folders_of_a_node_bind_no_job(volumes: dict[str, str]) -> None:
     on = docked(container={"volumes": volumes}).up()
     assert on.job.status.data_node is None
+
+
+def test_the_digest_of_a_version_is_pulled_and_started_but_is_not_in_the_agents_spec() -> None:
+    on = docked(container={"pull": "always"}).up()
+    on.spec(imageDigest="sha256:7").run()
+    assert (pulls(on), on.job.status.run_generation, on.job.status.phase) == ({}, 1, "running")
+    on.spec(env={"A": "b"}, imageDigest="sha256:8").run()
+    pull = pull_on(on, on.job.status.node or "")
+    assert on.effects[pull].request == {"image": "nginx@sha256:8", "project": on.job.project}
+    on.answer(pull, "applied").run()
+    on.told("exited", f"{on.job.uid}.1.1", code=0).run()
+    start = on.effects["start/3/1"].request
+    assert (start["imageDigest"], "imageDigest" in start["spec"]) == ("sha256:8", False)

@@ -26,7 +26,7 @@ from tests.support.stores import bypass_writer
 SECRET = "vault"
 """Appears in every name and message of the project `bank`, and in no request."""
 TOKENS = {"limited": Caller("ana", "admin", frozenset({"shop", "blog"})), "full": Caller("ben")}
-MEANINGS = {"key": "k", "event": "1", "run": "r", "action": "restart"}
+MEANINGS = {"id": "x", "key": "k", "event": "1", "run": "r", "action": "restart"}
 KINDS = (("bundle", "bundles", "web"), ("job", "jobs", "web.primary.web"), ("node", "nodes", "n1"))
 WRITES = ("POST", "PUT", "PATCH", "DELETE")
 

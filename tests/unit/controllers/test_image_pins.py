@@ -1,0 +1,182 @@
+"""An image digest belongs to a version: the owners' controllers, the history and undo over a real store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http import audit
+from rmctl.api.http.envelope import read
+from rmctl.api.http.operations.undo import Wish, history_document, undo_all
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.resources import batch
+from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.api.http.services import Caller
+from rmctl.controllers.admission import NODE_SERVICES
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime import commit
+from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.node import NodeStatus
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db import meta
+from rmctl.store.store import Store
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.fake_environment import Clocked
+from tests.support.stores import open_store
+
+ANA, OPTIONS = Caller("ana"), WriteOptions("rmctl")
+BUNDLE, SERVICE, TEMPLATE = Ref("bundle", "w", "default"), Ref("node-service", "s"), Ref("template", "web", "default")
+V1, V2 = "sha256:1", "sha256:2"
+LATER = "2030-01-01T00:00:00Z"
+
+
+def bundle(count: int = 1, spec: dict[str, Any] | None = None, **entry: Any) -> dict[str, Any]:
+    fields = {"update": {"strategy": "allAtOnce"}, **(spec or {})}
+    return a_bundle(a_job_entry(**{"image": "app:latest", "count": count, **entry}), **fields)
+
+
+def service(spec: dict[str, Any] | None = None, **job: Any) -> dict[str, Any]:
+    return {"pools": "all", "job": {"image": "app", "requirements": {"requiredCapacity": 1}, **job}, **(spec or {})}
+
+
+class Site:
+    """Reconciles one owner after every step. The tests play its jobs."""
+
+    def __init__(self, store: Store, clock: Clocked) -> None:
+        self.store, self.clock, self.owner = store, clock, BUNDLE
+
+    def apply(self, ref: Ref, spec: dict[str, Any]) -> Site:
+        submission = read({"apiVersion": "rmctl/v1", "kind": ref.kind, "metadata": {"name": ref.name}, "spec": spec})
+
+        def write(tx: Any) -> None:
+            (written,) = batch.apply(tx, [submission], OPTIONS)
+            audit.record_write(tx, ANA, written.resource, written.outcome)
+
+        self.owner = self.owner if ref == TEMPLATE else ref
+        return self._step(write)
+
+    def undo(self, ref: Ref, to: int) -> Site:
+        return self._step(lambda tx: undo_all(tx, [Wish(ref, to)], OPTIONS, ANA))
+
+    def join(self, node: str) -> Site:
+        status = NodeStatus(phase="running")
+        return self._step(lambda tx: resources.create(tx, Ref("node", node), {"pool": "local"}, status=status))
+
+    def ready(self, name: str, digest: str) -> Site:
+        job = self.jobs()[name]
+        fields = {"phase": "running", "run_fingerprint": run_fingerprint(job.spec), "image_digest": digest}
+        fields |= {"ready_at": self.clock.time, "conditions": (condition("Ready", True, "Running", ""),)}
+        return self._step(lambda tx: resources.replace_status(tx, job, job.status.model_copy(update=fields)))
+
+    def restart_job(self, name: str) -> Site:
+        job = self.jobs()[name]
+        return self._step(lambda tx: resources.replace(tx, job, document={**job.document, "restartedAt": LATER}))
+
+    def jobs(self) -> dict[str, Any]:
+        with self.store.read() as tx:
+            return {job.spec.job_name: job for job in resources.list_all(tx, "job")}
+
+    def requested(self) -> dict[str, str | None]:
+        return {name: job.spec.image_digest for name, job in self.jobs().items()}
+
+    def history(self) -> list[list[str]]:
+        with self.store.read() as tx:
+            items = history_document(tx, self.owner)["items"]
+        return [[image["digest"] for image in item.get("images", ())] for item in items]
+
+    def _step(self, write: Any) -> Site:
+        self.clock.time += 1
+        self.store.write(write)
+        controller = next(each for each in CONTROLLERS if each.kind == self.owner.kind)
+        for _ in range(2):  # the second reconcile sees the jobs that the first has written
+            with self.store.read() as tx:
+                owner = resources.find(tx, self.owner)
+                if owner is None:
+                    return self
+                view = controller.observe(owner, SnapshotReader(tx, Fleet(self.store), 0))
+            decision = type(controller)().decide(owner, view, Facts(self.clock.time))
+            self.store.write(lambda tx, owner=owner, decision=decision: commit._store(tx, owner, decision))
+        assert decision.children == ()
+        return self
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    clock = Clocked()
+    with closing(open_store(tmp_path / "data", clock)) as store:
+        store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
+        store.write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))
+        yield Site(store, clock)
+
+
+def test_the_first_digest_reaches_every_job_of_the_version_and_restarts_none(site: Site) -> None:
+    before = run_fingerprint(site.apply(BUNDLE, bundle(2)).jobs()["web"].spec)
+    site.ready("web-2", V1).ready("web", V2).apply(BUNDLE, bundle(3, {"priority": 1}))
+    assert site.requested() == {"web": V1, "web-2": V1, "web-3": V1}
+    assert (run_fingerprint(site.jobs()["web"].spec), site.history()) == (before, [[V1], [V1]])
+
+
+def test_a_new_version_resolves_the_tag_and_its_undo_does_not(site: Site) -> None:
+    site.apply(BUNDLE, bundle()).ready("web", V1).apply(BUNDLE, bundle(env={"A": "1"}))
+    assert site.requested() == {"web": None}
+    site.ready("web", V2).undo(BUNDLE, 1)
+    assert (site.requested(), site.history()) == ({"web": V1}, [[V1], [V2], [V1]])
+
+
+def test_an_undo_takes_the_digest_of_the_generation_that_it_names(site: Site) -> None:
+    site.apply(BUNDLE, bundle()).ready("web", V1)
+    site.apply(BUNDLE, bundle(spec={"restartedAt": LATER})).ready("web", V2)
+    site.apply(BUNDLE, bundle(spec={"restartedAt": LATER}, env={"A": "1"})).ready("web", "sha256:3")
+    assert site.undo(BUNDLE, 1).requested() == {"web": V1}
+
+
+def test_undoing_a_template_restores_the_digest_of_its_users(site: Site) -> None:
+    site.apply(TEMPLATE, {"env": {"A": "1"}}).apply(BUNDLE, bundle()).ready("web", V1)
+    site.apply(TEMPLATE, {"env": {"A": "2"}}).ready("web", V2)
+    assert (site.history(), site.undo(TEMPLATE, 1).requested(), site.history()) == ([[V2]], {"web": V1}, [[V1]])
+
+
+def test_only_a_restart_of_the_whole_entry_resolves_the_tag_again(site: Site) -> None:
+    site.apply(BUNDLE, bundle(2)).ready("web", V1).ready("web-2", V1)
+    assert site.restart_job("web").requested() == {"web": V1, "web-2": V1}
+    site.ready("web", V1).apply(BUNDLE, bundle(2, {"restartedAt": "2031-01-01T00:00:00Z"}))
+    assert site.requested() == {"web": None, "web-2": None}
+    assert site.ready("web", V2).requested() == {"web": V2, "web-2": V2}
+
+
+def test_restarting_a_sole_job_resolves_the_tag_again_even_after_an_undo(site: Site) -> None:
+    site.apply(BUNDLE, bundle()).ready("web", V1).apply(BUNDLE, bundle(env={"A": "1"})).ready("web", V2)
+    assert site.undo(BUNDLE, 1).ready("web", V1).requested() == {"web": None}
+    assert site.restart_job("web").requested() == {"web": None}
+    assert site.ready("web", V2).apply(BUNDLE, bundle(2)).requested() == {"web": V2, "web-2": V2}
+
+
+def test_a_job_that_the_rollout_holds_keeps_the_digest_of_its_version(site: Site) -> None:
+    in_turn = {"update": {"canary": 1}}
+    site.apply(BUNDLE, bundle(2, in_turn)).ready("web", V1).ready("web-2", V1).ready("web", V1)
+    site.apply(BUNDLE, bundle(2, in_turn, env={"A": "1"})).ready("web", V2)
+    assert site.requested() == {"web": V2, "web-2": V1}
+
+
+@pytest.mark.parametrize("entry", [{"schedule": {"cron": "0 3 * * *"}}, {"image": "localhost/app"}])
+def test_cron_jobs_and_local_builds_are_not_pinned(site: Site, entry: dict[str, Any]) -> None:
+    site.apply(BUNDLE, bundle(spec={"resiliencePolicy": {}}, **entry)).ready("web", V1)
+    assert (site.requested(), site.history()) == ({"web": None}, [[]])
+
+
+def test_a_node_service_pins_its_digest_for_new_nodes_and_for_an_undo(site: Site) -> None:
+    label = site.join("n1").apply(SERVICE, service()).jobs()["n1"].labels["rmctl/version"]
+    assert site.ready("n1", V1).join("n2").requested() == {"n1": V1, "n2": V1}
+    assert {job.labels["rmctl/version"] for job in site.jobs().values()} == {label}
+    site.ready("n1", V1).ready("n2", V1).apply(SERVICE, service(env={"A": "1"}))
+    assert site.requested() == {"n1": None, "n2": V1}
+    assert site.ready("n1", V2).undo(SERVICE, 1).requested()["n1"] == V1
