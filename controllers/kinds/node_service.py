@@ -139,7 +139,8 @@ def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: floa
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
     leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
-    children = (*(_job_on(service, nodes[name], made, version, images) for name in written), *leaving)
+    applied = (_job_on(service, nodes[name], made, version, images) for name in written)
+    children: tuple[Apply | Delete, ...] = (*applied, *leaving)
     return Decision(
         status,
         children=children,
