@@ -39,7 +39,7 @@ def await_guards(session: Session, guards: Sequence[str], failure: CliError | No
             say(line)
         if state == "refused" or (state == "superseded" and failure is not None):
             warn(safe(f"nothing was undone: {guard.get('refusal')}"))
-        if guard.get("failure") and not isinstance(failure, Stalled):
+        if state == "undone" or (state == "refused" and not isinstance(failure, Stalled)):
             failure = Stalled(str(guard["failure"]), hint=f"rmctl history {guard.get('culprit')}")
     if failure is not None:
         raise failure

@@ -100,7 +100,7 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
     for live, state in present:
         stall = None if state.stale else _current(live, "Stalled")
         if stall is not None and stall.status == "True" and (guard.deadline is not None or _is_halted(live)):
-            return Undo(f"{_name(live)} is stalled ({stall.reason}): {stall.message}", _name(live))
+            return Undo(_describe_stall(live, stall), _name(live))
     unready = [(live, state.suspension) for live, state in present if state.stale or not _is_ready(live)]
     if not unready:
         return Outcome(state="ready")
@@ -134,6 +134,12 @@ def _is_ready(resource: Stored) -> bool:
 
 def _is_halted(resource: Stored) -> bool:
     return isinstance(resource, Bundle | NodeService) and resource.status.rollout.halt is not None
+
+
+def _describe_stall(resource: Stored, stall: Condition) -> str:
+    """The message of a halt recommends `rmctl undo`, which would now go back too far. That of `Ready` does not."""
+    ready = _current(resource, "Ready") if stall.reason == "RolloutFailed" else None
+    return f"{_name(resource)} has failed ({stall.reason}): {(ready or stall).message}"
 
 
 def _why(resource: Stored) -> str:
