@@ -8,9 +8,8 @@ from tests.support.http_serving import API, a_document, serving
 def test_only_a_reconciled_bundle_or_node_service_can_be_promoted() -> None:
     with serving() as served:
         served.put_pool()
-        served.client.post(f"{API}/namespaces/default/bundles", json=a_document("ch-1")).raise_for_status()
         template = {"apiVersion": "rmctl/v1", "kind": "template", "metadata": {"name": "web"}, "spec": {}}
-        served.client.post(f"{API}/namespaces/default/templates", json=template).raise_for_status()
+        served.apply(a_document(), template).raise_for_status()
         codes = {
             path: served.client.post(f"{API}/namespaces/default/{path}/promote", json={}).status_code
             for path in ("bundles/ch-1", "bundles/other", "templates/web")
