@@ -30,6 +30,7 @@ MEANINGS = {
     "key": "k",
     "resource": "x",
     "event": "1",
+    "id": "x",
     "run": "r",
     "action": "restart",
 }

@@ -65,7 +65,8 @@ def test_a_bad_reload_reaches_one_job_and_is_undone(site: Site) -> None:
 
     assert failed.code == 8, failed.err
     assert "bundle/reload undone: generation 1 again, now generation 3\n" in failed.err
-    assert failed.err.endswith("2 of 3 jobs unchanged\nhint: rmctl history bundle/reload\n"), failed.err
+    assert "error: rollout of bundle/reload failed: reload/primary/web: exit 1 after " in failed.err
+    assert "rmctl undo" not in failed.err
     assert fleet.rmctl("wait", "bundle/reload").code == 0
     after = statuses(fleet, "reload", "pid")
     assert [job for job in JOBS if after[job] == before[job]] == ["web-2", "web-3"]

@@ -137,9 +137,12 @@ def _is_halted(resource: Stored) -> bool:
 
 
 def _describe_stall(resource: Stored, stall: Condition) -> str:
-    """The message of a halt recommends `rmctl undo`, which would now go back too far. That of `Ready` does not."""
+    """After a halt, `Stalled` recommends `rmctl undo`, which would now go back too far."""
+    halt = resource.status.rollout.halt if isinstance(resource, Bundle | NodeService) else None
+    if halt is not None:
+        return f"rollout of {_name(resource)} failed: {halt.message}"
     ready = _current(resource, "Ready") if stall.reason == "RolloutFailed" else None
-    return f"{_name(resource)} has failed ({stall.reason}): {(ready or stall).message}"
+    return f"{_name(resource)} is stalled ({stall.reason}): {(ready or stall).message}"
 
 
 def _why(resource: Stored) -> str:

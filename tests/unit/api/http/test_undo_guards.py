@@ -123,7 +123,7 @@ def test_one_stalled_resource_undoes_the_whole_apply_exactly_once(server: Server
 
     assert server.origins(A, B) == [(3, False, 1)] * 2
     outcome = server.guard(guard)
-    assert (outcome["state"], outcome["failure"]) == ("undone", "bundle/b has failed (NoImage): exit 1")
+    assert (outcome["state"], outcome["failure"]) == ("undone", "bundle/b is stalled (NoImage): exit 1")
     assert [(item["name"], item["repeats"]) for item in outcome["items"]] == [("a", 1), ("b", 1)]
 
 
