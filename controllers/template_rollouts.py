@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal
 
 from rmctl.controllers.expansion import template_names
@@ -24,13 +25,20 @@ def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
     return _stage(user.status.rollout)
 
 
-def templates_to_wake(user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus) -> tuple[Ref, ...]:
-    """The templates for which `stage_of` may change when the user's status is replaced by this one."""
-    before = user.status
-    same = before.templates == status.templates and _stage(before.rollout) == _stage(status.rollout)
-    if not before.observed_generation or (same and not user.deleting):
-        return ()
-    return tuple(Ref("template", name, user.project or PROJECT) for name in {**before.templates, **status.templates})
+def templates_to_wake(
+    user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Iterable[Template] = ()
+) -> tuple[Ref, ...]:
+    """The templates that need a reconcile when the user's status is replaced by this one.
+
+    A template may have thousands of users, and reads them all. Only the user that it awaits reports normal progress.
+    """
+    before, project = user.status, user.project or PROJECT
+    stages = {_stage(before.rollout), _stage(status.rollout)}
+    names = {name for name in before.templates if user.deleting or name not in status.templates}
+    if len(stages) > 1 or before.templates != status.templates:
+        names |= {template.name for template in templates if template.status.awaited == str(user.ref)}
+        names |= set(status.templates) if stages & {"paused", "halted"} else set()
+    return tuple(Ref("template", name, project) for name in sorted(names))
 
 
 def _stage(rollout: RolloutProgress) -> Stage:

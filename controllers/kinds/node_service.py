@@ -56,7 +56,8 @@ class ServiceView:
     nodes: Sequence[Node] = ()
     jobs: Mapping[str, Job] = field(default_factory=dict)
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
-    template_generations: Mapping[str, int] = field(default_factory=dict)
+    used_templates: Sequence[Template] = ()
+    """The resources behind `templates`."""
     change: Change = field(default_factory=Change)
 
 
@@ -82,7 +83,7 @@ class NodeServiceController:
             nodes,
             {job.name: job for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
             {template.name: template.spec for template in used},
-            {template.name: template.generation for template in used},
+            used,
             observe_change(resource, used, reader),
         )
 
@@ -90,7 +91,7 @@ class NodeServiceController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, now)
         assert isinstance(decision.status, NodeServiceStatus)
-        return replace(decision, wake=templates_to_wake(resource, decision.status))
+        return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
 
 
 def _reconcile(service: NodeService, view: ServiceView, now: float) -> Decision:
@@ -217,7 +218,7 @@ def _with_conditions(
     status = status.model_copy(
         update={
             "observed_generation": service.generation,
-            "templates": dict(view.template_generations),
+            "templates": {template.name: template.generation for template in view.used_templates},
             "desired": len(nodes),
             "running": len(nodes) - len(down),
             "waiting": tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MOST_LISTED]),

@@ -39,12 +39,14 @@ class TemplateController:
 
     def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
         unfinished = [user for user in view if stage_of(user, resource) != "done"]
-        is_paused = all(stage_of(user, resource) == "paused" for user in unfinished)
-        paused = tuple(str(user.ref) for user in unfinished) if is_paused else ()
+        going = [user for user in unfinished if stage_of(user, resource) != "paused"]
+        rolling = [user for user in going if stage_of(user, resource) == "rolling"]
+        paused = () if going else tuple(str(user.ref) for user in unfinished)
         status = TemplateStatus(
             observed_generation=resource.generation,
             conditions=_conditions(resource, unfinished, paused),
             images=resource.spec.images,
+            awaited=str(rolling[-1].ref) if rolling else "",
             paused=paused,
         )
         return Decision(status)

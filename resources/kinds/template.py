@@ -43,6 +43,8 @@ class TemplateStatus(Status):
 
     images: tuple[str, ...] = ()
     """The value of `spec.images` at the last reconcile."""
+    awaited: str = ""
+    """A bundle or node service that is still rolling out this generation, as KIND/NAME."""
     paused: tuple[str, ...] = ()
     """The bundles and node services whose canary pause is all that this generation is waiting for, as KIND/NAME."""
 

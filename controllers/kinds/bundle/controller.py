@@ -44,7 +44,7 @@ class BundleController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
         assert isinstance(decision.status, BundleStatus)
-        return replace(decision, wake=templates_to_wake(resource, decision.status))
+        return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -113,7 +113,7 @@ def _status(
         jobs=job_counts,
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
-        templates=dict(view.template_generations),
+        templates={template.name: template.generation for template in view.used_templates},
         broken=broken,
     )
 

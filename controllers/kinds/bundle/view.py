@@ -45,7 +45,8 @@ class BundleView:
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     domains: Mapping[str, Domain] = field(default_factory=dict)
     neighbours: Neighbours = Neighbours()
-    template_generations: Mapping[str, int] = field(default_factory=dict)
+    used_templates: Sequence[Template] = ()
+    """The resources behind `templates`."""
     change: Change = field(default_factory=Change)
 
 
@@ -57,8 +58,7 @@ def observe(bundle: Bundle, reader: Reader) -> BundleView:
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
     neighbours = _read_neighbours(bundle, jobs, templates, reader)
-    generations = {template.name: template.generation for template in used}
-    return BundleView(jobs, templates, domains, neighbours, generations, observe_change(bundle, used, reader))
+    return BundleView(jobs, templates, domains, neighbours, used, observe_change(bundle, used, reader))
 
 
 def _read_neighbours(

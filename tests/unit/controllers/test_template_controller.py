@@ -1,12 +1,16 @@
-"""A template: valid as it was taken."""
+"""A template is valid as it was stored, and ready once its users have rolled it out."""
 
 from __future__ import annotations
 
 from rmctl.controllers.kinds.template import TemplateController
 from rmctl.controllers.runtime.decision import Facts
+from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus, Rollout
+from rmctl.resources.kinds.rollout import GroupProgress, Halt
 from rmctl.resources.kinds.template import Template, TemplateSpec, TemplateStatus
 from rmctl.resources.names import Ref
+from tests.support.builders import a_bundle, a_job_entry
 
 
 def a_template(status: TemplateStatus | None = None, generation: int = 1) -> Template:
@@ -22,3 +26,21 @@ def test_a_template_is_valid_as_it_was_taken() -> None:
         images=("i:1", "i:2"),
         conditions=(condition("Ready", True, "Valid", "is valid, 2 images"),),
     )
+
+
+def a_user(name: str, generation: int, rollout: Rollout) -> Bundle:
+    spec = BundleSpec.model_validate(a_bundle(a_job_entry(template="encode")))
+    status = BundleStatus(observed_generation=1, templates={"encode": generation}, rollout=rollout)
+    return Bundle(Ref("bundle", name, "default"), name, 1, 1, spec, status)
+
+
+def test_a_template_waits_for_its_users_and_is_woken_by_the_one_it_awaits_or_by_a_halt() -> None:
+    rolling = Rollout(groups={"web": GroupProgress(version="v")})
+    users = [a_user("a", 2, rolling), a_user("b", 1, Rollout()), a_user("c", 2, Rollout())]
+    status = TemplateController().decide(a_template(generation=2), users, Facts(now=0)).status
+    assert isinstance(status, TemplateStatus)
+    assert status.conditions == (condition("Ready", False, "RollingOut", "is being rolled out to bundle/a and 1 more"),)
+    template, done = a_template(status, 2), users[2].status
+    assert [templates_to_wake(user, done, [template]) for user in users] == [(), (template.ref,), ()]
+    halted = rolling.model_copy(update={"halt": Halt(reason="Failed", job="a.primary.web", message="exit 1")})
+    assert templates_to_wake(users[0], a_user("a", 2, halted).status, [template]) == (template.ref,)
