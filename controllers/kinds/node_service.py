@@ -134,7 +134,10 @@ def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: floa
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
     written = (*(name for name in nodes if name not in view.jobs), *batch.release)
     leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
-    children = (*(_job_on(service, nodes[name], made, version) for name in written), *leaving)
+    children: tuple[Apply | Delete, ...] = (
+        *(_job_on(service, nodes[name], made, version) for name in written),
+        *leaving,
+    )
     return Decision(
         status,
         children=children,
