@@ -45,7 +45,7 @@ class BundleController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
         assert isinstance(decision.status, BundleStatus)
-        return replace(decision, wake=templates_to_wake(resource, decision.status))
+        return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -116,7 +116,7 @@ def _status(
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
         images=bundle.status.images,
-        templates=dict(view.template_generations),
+        templates={template.name: template.generation for template in view.used_templates},
         broken=broken,
     )
 
