@@ -111,6 +111,7 @@ def _reported(status: JobStatus) -> tuple[object, ...]:
         *(status.phase, status.node, status.zone, status.address, status.observed_generation, status.run_fingerprint),
         *(status.history_generation, status.terminal, status.owes_restart, status.ever_ran, status.plans > 0),
         *(status.restarts.last_hour, status.restarts.ceiling, status.peers, status.image_digest),
+        *(status.kept, status.deferred, status.disruption, status.consecutive_failures),
         status.schedule is not None and status.schedule.problem is not None,
         *((one.type, one.status, one.reason, one.message) for one in status.conditions),
     )

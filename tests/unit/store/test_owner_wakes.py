@@ -9,7 +9,19 @@ import pytest
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Clock, Job, JobStatus, LastExit, Refusal, Restarts, Run, TakenFrom
+from rmctl.resources.kinds.job import (
+    Clock,
+    Deferral,
+    FailedReplacement,
+    Job,
+    JobStatus,
+    LastExit,
+    Permit,
+    Refusal,
+    Restarts,
+    Run,
+    TakenFrom,
+)
 from rmctl.store.write_hooks import concerns_owner
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
@@ -54,6 +66,10 @@ OTHERS: dict[str, Any] = {
     "machines_at": (7.0,),
     "planned_at": 7.0,
     "kept": True,
+    "disruption": Permit(cause="update", since=7.0, deadline=77.0, instance="i"),
+    "deferred": Deferral(cause="update", reason="Busy", message="waiting"),
+    "failed_replacement": FailedReplacement(fingerprint="other", reason="exit 1"),
+    "restarted_at": 7.0,
     "files_generation": 7,
     "next_node": "n",
     "data_node": "n",
