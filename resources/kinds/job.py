@@ -387,6 +387,19 @@ class FailedReplacement(Frozen):
     """How the new instance failed."""
 
 
+class PendingStop(Frozen):
+    """An instance that keeps running until the jobs with a ready list of its entry have stopped using its address."""
+
+    instance: str
+    """The ID of the instance."""
+    since: Instant
+    """When the instance was withdrawn from the lists."""
+    waiting_for: tuple[str, ...] = ()
+    """The jobs that have not been signalled yet, as BUNDLE/ROLE/JOB."""
+    signalled_at: Instant | None = None
+    """When all of them were known to have been signalled. The stop follows a second later."""
+
+
 class JobStatus(Status):
     """The observed state of a job."""
 
@@ -424,6 +437,11 @@ class JobStatus(Status):
     """The host ports that the job holds."""
     peers: dict[Text, Text] = Field(default_factory=dict)
     """The addresses of other jobs with which the current instance was started, by reference."""
+    ready_lists: dict[Text, tuple[Place, ...]] = Field(default_factory=dict)
+    """The addresses in the current instance's files with `ready: true`, by entry. An address is included from when it
+    is sent until the instance has been signalled with a list that lacks it."""
+    pending_stops: tuple[PendingStop, ...] = ()
+    """The instances whose stop is waiting for other jobs to reload their ready lists."""
     gpu_index: int | None = None
     """The index of the job's first GPU on its node."""
     devices: tuple[str, ...] = ()
