@@ -15,8 +15,8 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
-from rmctl.resources.kinds.job_files import JobFile, digest_of, filled_texts, nesting_problem, stored
-from rmctl.resources.kinds.job_references import JobReference, job_references
+from rmctl.resources.kinds.job_files import JobFile, digest_of, each_field, filled_texts, nesting_problem, stored
+from rmctl.resources.kinds.job_references import READY, JobReference, job_references
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.labels import SCHEDULE_LABEL, USES_OTHERS, uses_label
 from rmctl.resources.names import ROLES, JobKey
@@ -71,7 +71,13 @@ class Expected:
     @cached_property
     def references(self) -> tuple[JobReference, ...]:
         """The other jobs whose addresses its texts contain."""
-        return tuple(dict.fromkeys(job_references(text for _, text in self.texts_with_references())))
+        ready_lists = {each_field(path) for path, file in self.spec.files.items() if file.ready}
+        references = (
+            reference._replace(field=READY) if field in ready_lists else reference
+            for field, text in self.texts_with_references()
+            for reference in job_references([text])
+        )
+        return tuple(dict.fromkeys(references))
 
     @cached_property
     def run(self) -> str:
@@ -294,7 +300,12 @@ def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:
     problem = nesting_problem(spec.files)
     if problem is not None:
         yield "files", problem
-    for path in spec.files:
+    for path, file in spec.files.items():
+        if file.ready and spec.reload_signal is None:
+            yield (
+                f"files.{path}.ready",
+                "true requires reloadSignal (HUP, USR1 or USR2), which announces a changed list",
+            )
         if path.startswith("/") and spec.image is None:
             yield "files", f'"{path}" must be relative to the job directory; an absolute path goes with an image'
         elif spec.container is not None and path in spec.container.volumes:

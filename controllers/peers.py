@@ -1,11 +1,17 @@
-"""Which changes of other jobs' addresses restart a job."""
+"""Which changes of other jobs' addresses restart a job, and which jobs belong in a ready list."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_references import changed_peers, job_references, reference_of
+from rmctl.controllers.disruption import is_serving
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_references, reference_of
+
+
+def is_listed_as_ready(job: Job) -> bool:
+    """An instance that is about to stop is no longer the job's current one, unless the whole job is being deleted."""
+    return is_serving(job) and not job.deleting and bool(job.status.ports)
 
 
 def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
@@ -33,7 +39,7 @@ def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, list[str]]
         for job in jobs
         if job.role == role
         and reference.bundle in ("", job.bundle)
-        and reference.job == (job.entry if reference.field == "all" else job.job_name)
+        and reference.job == (job.entry if reference.field in LISTS else job.job_name)
     }
 
 

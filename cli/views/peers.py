@@ -18,7 +18,7 @@ def used_jobs(job: Document) -> list[tuple[str, ...]]:
     for key, places in (spec(job).get("peers") or {}).items():
         rows += [(str(one.get("job")), _address(one), str(one.get("node") or OWN)) for one in places]
         if not places:
-            rows.append((key.removesuffix(".all"), "no address yet", ""))
+            rows.append((key.partition(".")[0], "no address yet", ""))
     return list(dict.fromkeys(rows))
 
 

@@ -8,7 +8,7 @@ from rmctl.controllers.providers.agent_commands import File
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.records.effect import Deferred
-from rmctl.resources.substitution import RUN_TIME, with_values
+from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, RUN_TIME, with_values
 
 MISSING = "files.{path}: its text is not in the store; change the file and apply it again"
 MISSING_SECONDS = 5.0
@@ -35,10 +35,18 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
         if isinstance(value, Deferred):
             return value
         if file.each is not None:
-            value = "".join(with_values(value, one) for one in request.get("each", {}).get(file.each, ()))
+            value = "".join(with_values(value, job) for job in _listed(request, file.each, ready=file.ready))
         text = with_values(value, values) if file.fill else value
         found.append(File(path, text, fill=file.fill, secret=file.secret is not None))
     return tuple(found)
+
+
+def _listed(request: Document, entry: str, *, ready: bool) -> list[Mapping[str, str]]:
+    """The values of `${each.address}` and `${each.port}` for each job of a list."""
+    if not ready:
+        return list(request.get("each", {}).get(entry, ()))
+    places = request.get("readyLists", {}).get(entry, ())
+    return [{EACH_ADDRESS: place["address"], EACH_PORT: str(place["port"])} for place in places]
 
 
 def known_values(request: Document) -> Mapping[str, str]:

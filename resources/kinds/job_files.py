@@ -36,6 +36,9 @@ class FileSource(Frozen):
     each: Annotated[Text, Field(min_length=1)] | None = None
     """The name of a job entry. `text` is repeated for each of its jobs, with `${each.address}` and `${each.port}`
     substituted. Implies `fill`."""
+    ready: Bool = False
+    """With `each`, list only the jobs that are ready, and remove a job from the file before it is stopped. While none
+    is ready, the file lists every job that has a node. Requires `reloadSignal`."""
     secret: Text | None = None
     """The secret whose value is the content of the file. Requires `key`."""
     key: Text | None = None
@@ -51,6 +54,8 @@ class FileSource(Frozen):
             raise ValueError(EXPECTED)
         if self.each is not None and self.text is None:
             raise ValueError("each: goes with text, which is repeated for every job")
+        if self.ready and self.each is None:
+            raise ValueError("ready: true requires each, which names the entry whose ready jobs are listed")
         if self.fill and self.text is None:
             raise ValueError("fill: goes with text; the value of a secret is written as it is")
         if self.text is not None and "\0" in self.text:
@@ -79,6 +84,8 @@ class JobFile(Frozen):
     """Whether `${...}` references in the text are substituted."""
     each: Text | None = None
     """The job entry for whose jobs the text is repeated."""
+    ready: Bool = False
+    """Whether the text is repeated only for ready jobs."""
     secret: Text | None = None
     """The secret whose value is the content of the file."""
     key: Text | None = None
@@ -88,8 +95,8 @@ class JobFile(Frozen):
 
     @property
     def content(self) -> tuple[object, ...]:
-        """Equal for two files with the same content."""
-        return (self.digest, self.fill, self.each, self.secret, self.key)
+        """Equal for two files with the same content. Run fingerprints contain it, so a default adds nothing."""
+        return (self.digest, self.fill, self.each, self.secret, self.key, *(["ready"] if self.ready else []))
 
 
 def filled_texts(path: str, text: str, each: str | None) -> Iterator[tuple[str, str]]:
@@ -98,7 +105,11 @@ def filled_texts(path: str, text: str, each: str | None) -> Iterator[tuple[str, 
         yield f"files.{path}", text
     else:
         yield f"files.{path}", with_values(text, {EACH_ADDRESS: "", EACH_PORT: ""})
-        yield f"files.{path}.each", f"${{job.{each}.all}}"
+        yield each_field(path), f"${{job.{each}.all}}"
+
+
+def each_field(path: str) -> str:
+    return f"files.{path}.each"
 
 
 def _source(value: object) -> object:
@@ -183,4 +194,5 @@ def stored(source: FileSource, template: str | None = None) -> JobFile:
     if source.text is None:
         return JobFile(secret=source.secret, key=source.key, template=template)
     fill = source.fill or source.each is not None
-    return JobFile(digest=digest_of(source.text), bytes=source.size, fill=fill, each=source.each, template=template)
+    digest = digest_of(source.text)
+    return JobFile(digest=digest, bytes=source.size, fill=fill, each=source.each, ready=source.ready, template=template)

@@ -13,6 +13,9 @@ from rmctl.resources.substitution import reference_names
 
 PREFIX = "job."
 FIELDS = ("address", "port", "all")
+READY = "ready"
+"""The field of the reference that a file with `each` and `ready` makes. No text can name it."""
+LISTS = ("all", READY)
 BEGIN = f"${{{PREFIX}"
 FORMS = ", ".join(f"${{{PREFIX}NAME.{field}}}" for field in FIELDS)
 
@@ -49,9 +52,12 @@ class JobReference(NamedTuple):
 
     @property
     def key(self) -> str:
-        """`db` or `shop/db`, and `web.all` for all jobs of an entry."""
-        name = f"{self.bundle}/{self.job}" if self.bundle else self.job
-        return f"{name}.all" if self.field == "all" else name
+        """`db` or `shop/db`, and `web.all` or `web.ready` for a list of an entry's jobs."""
+        return f"{self.name}.{self.field}" if self.field in LISTS else self.name
+
+    @property
+    def name(self) -> str:
+        return f"{self.bundle}/{self.job}" if self.bundle else self.job
 
 
 def job_reference(name: str) -> JobReference | None:
@@ -72,10 +78,19 @@ def job_references(texts: Iterable[str]) -> Iterator[JobReference]:
 
 
 def reference_of(key: str) -> JobReference:
-    """The reference with this key. Its field is `all` or `address`."""
-    path, every = key.removesuffix(".all"), key.endswith(".all")
+    """The reference with this key. Its field is `all`, `ready` or `address`."""
+    path, _, field = key.partition(".")
     bundle, _, job = path.rpartition("/")
-    return JobReference(bundle, job, "all" if every else "address")
+    return JobReference(bundle, job, field or "address")
+
+
+def first_port(host_ports: Sequence[str]) -> int | None:
+    """The port that references to a job stand for: 8101 of `8101/tcp`."""
+    return int(host_ports[0].partition("/")[0]) if host_ports else None
+
+
+def is_ready_list(key: str) -> bool:
+    return key.endswith(f".{READY}")
 
 
 def reference_values(peers: Peers) -> dict[str, str]:
@@ -84,7 +99,7 @@ def reference_values(peers: Peers) -> dict[str, str]:
     for key, places in peers.items():
         if places and key.endswith(".all"):
             values[f"{PREFIX}{key}"] = ",".join(map(str, places))
-        elif places:
+        elif places and not is_ready_list(key):
             values[f"{PREFIX}{key}.address"] = places[0].address
             if places[0].port is not None:
                 values[f"{PREFIX}{key}.port"] = str(places[0].port)
@@ -92,8 +107,8 @@ def reference_values(peers: Peers) -> dict[str, str]:
 
 
 def shown_peers(peers: Peers) -> dict[str, str]:
-    """`{"db": "10.0.0.5:5432"}`, without those that have no place."""
-    return {key: ",".join(map(str, places)) for key, places in peers.items() if places}
+    """`{"db": "10.0.0.5:5432"}`, without those that have no place, and without ready lists, which restart no job."""
+    return {key: ",".join(map(str, places)) for key, places in peers.items() if places and not is_ready_list(key)}
 
 
 def changed_peers(now: Peers, before: Mapping[str, str]) -> list[str]:

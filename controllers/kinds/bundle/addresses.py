@@ -1,7 +1,10 @@
-"""The addresses that the jobs of a bundle use: where each reference points, and when a job gets a new address.
+"""The addresses that the jobs of a bundle use: where each reference points.
 
 A reference stands for the place of a job, which is known before the job is ready. So two jobs may name each other. A
-reference without a place keeps its last value: no running job is stopped because another one has no address.
+reference without a place keeps its last value: no running job is stopped because another one has no address. All
+jobs get a new address concurrently, and those that have to restart for it take turns by their permits.
+
+A ready list is the exception: it holds the jobs that are serving, and the places of all jobs only while none is.
 """
 
 from __future__ import annotations
@@ -9,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers.expansion import Expected, run_fingerprint
-from rmctl.controllers.kinds.bundle.view import Neighbours, is_restarting, serving
-from rmctl.controllers.peers import restarting_peers
-from rmctl.resources import conditions
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.expansion import Expected
+from rmctl.controllers.kinds.bundle.view import Neighbours
+from rmctl.controllers.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_references import JobReference, Place, job_references, reference_of, shown_peers
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_references import READY, JobReference, Place, first_port, job_references, reference_of
 from rmctl.resources.names import ROLES, JobKey, job_key, people
 from rmctl.resources.substitution import NODE_ADDRESS
 
@@ -38,7 +41,7 @@ class Addressing:
 
 
 def with_addresses(
-    bundle: Bundle,
+    bundle: Bundle,  # noqa: ARG001
     expected: Sequence[Expected],
     documents: Mapping[str, Document],
     held: Collection[str],
@@ -60,13 +63,13 @@ def with_addresses(
         needed = kept if name in held else _needed(one.references)
         document, places = documents[name], _find(one.key, needed, old, neighbours)
         missing = next((key for key, found in places.items() if not found), None)
-        if missing is not None and job is not None and serving(job):
-            waiting = waiting or f"{people(name)} waits for the address of {missing.removesuffix('.all')}"
+        if missing is not None and job is not None and is_serving(job):
+            waiting = waiting or f"{people(name)} waits for the address of {reference_of(missing).name}"
             document, places = present(job), _find(one.key, kept, old, neighbours)
         shown = {key: [_written(place) for place in found] for key, found in places.items()}
         made[name] = without(document, "peers") | ({"peers": shown} if shown else {})
     uses = sorted({reference.key for one in expected for reference in one.references})
-    return Addressing(_in_turn(bundle, expected, made, jobs), tuple(uses), waiting)
+    return Addressing(made, tuple(uses), waiting)
 
 
 def _needed(references: Iterable[JobReference]) -> dict[str, bool]:
@@ -97,7 +100,7 @@ def _find(
     found = {}
     for key, with_port in keys.items():
         reference, before = reference_of(key), old.get(key, ())
-        resolve = _all_places if reference.field == "all" else _first_place
+        resolve = {"all": _all_places, READY: _ready_places}.get(reference.field, _first_place)
         places = resolve(own, reference, before, neighbours)
         found[key] = tuple(place for place in places if place.port is not None or not with_port) or tuple(before)
     return found
@@ -127,10 +130,8 @@ def _all_places(
     own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
 ) -> Sequence[Place]:
     """Every job of the entry that has a place, or had one. None as long as some have not been planned yet."""
-    bundle = neighbours.jobs.get(reference.bundle or own.bundle, ())
     for role in _roles(own, reference, before):
-        members = [job for job in bundle if (job.spec.role, job.spec.entry) == (role, reference.job)]
-        members = sorted((job for job in members if not job.deleting), key=lambda job: job.spec.member)
+        members = _members(own, reference, role, neighbours)
         places = [_place(own, job, before, neighbours) for job in members]
         if any(place is None and _untried(job) for place, job in zip(places, members, strict=True)):
             return ()
@@ -141,16 +142,38 @@ def _all_places(
     return ()
 
 
+def _ready_places(
+    own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
+) -> Sequence[Place]:
+    """The ready jobs of the entry, each with the port of its instance: a deferred update may be about to change it."""
+    for role in _roles(own, reference, before):
+        ready = filter(is_listed_as_ready, _members(own, reference, role, neighbours))
+        places = [place for job in ready if (place := _place(own, job, before, neighbours, job.status.ports))]
+        if places:
+            return places
+    return _all_places(own, reference, before, neighbours)
+
+
+def _members(own: JobKey, reference: JobReference, role: str, neighbours: Neighbours) -> list[Job]:
+    bundle = neighbours.jobs.get(reference.bundle or own.bundle, ())
+    members = (job for job in bundle if (job.spec.role, job.spec.entry) == (role, reference.job) and not job.deleting)
+    return sorted(members, key=lambda job: job.spec.member)
+
+
 def _untried(job: Job) -> bool:
     """Whether the job waits for its first plan."""
     stays = job.spec.placing_stopped or job.status.terminal is not None or not job.spec.active or job.spec.by_clock
     return job.status.phase == "pending" and not job.status.plans and not stays
 
 
-def _place(own: JobKey, job: Job, before: Iterable[Place], neighbours: Neighbours) -> Place | None:
-    """The place of a job; the old value if it is the same, since that also has the node before."""
-    name, ports = people(job.name), job.spec.requirements.host_ports
-    port = int(ports[0].partition("/")[0]) if ports else None
+def _place(
+    own: JobKey, job: Job, before: Iterable[Place], neighbours: Neighbours, ports: Sequence[str] | None = None
+) -> Place | None:
+    """The place of a job; the old value if it is the same, since that also has the node before.
+
+    `ports` default to those of its spec.
+    """
+    name, port = people(job.name), first_port(job.spec.requirements.host_ports if ports is None else ports)
     if job.name == own.wire:
         return Place(job=name, address=OWN_ADDRESS, port=port)
     node = job.status.node
@@ -162,44 +185,3 @@ def _place(own: JobKey, job: Job, before: Iterable[Place], neighbours: Neighbour
         return old
     moved_from = None if old is None or old.node == node else old.node
     return Place(job=name, node=node, address=address, port=port, moved_from=moved_from)
-
-
-def _in_turn(
-    bundle: Bundle, expected: Sequence[Expected], documents: Mapping[str, Document], jobs: Mapping[str, Job]
-) -> Mapping[str, Document]:
-    """Of the jobs of an entry that need nothing but a new address, one at a time gets it, the backup's first.
-
-    Nobody waits for a job that is down: the old address may be of no use any more.
-    """
-    made = dict(documents)
-    if bundle.spec.update.strategy == "allAtOnce":
-        return made
-    entries: dict[int, list[Job]] = {}
-    for one in sorted(expected, key=lambda one: one.key.role):
-        if one.key.wire in jobs:
-            entries.setdefault(one.entry, []).append(jobs[one.key.wire])
-    for same in entries.values():
-        comes, moved = False, []
-        for job in same:
-            wanted = JobSpec.model_validate(made[job.name]) if "peers" in made[job.name] else job.spec
-            if run_fingerprint(wanted) != run_fingerprint(job.spec):
-                comes = True
-            elif serving(job) and restarting_peers(wanted, shown_peers(job.spec.peers)):
-                moved.append(job)
-            else:
-                comes = comes or _comes(job)
-        for job in moved if comes else moved[1:]:
-            made[job.name]["peers"] = {key: [_written(one) for one in found] for key, found in job.spec.peers.items()}
-    return made
-
-
-def _comes(job: Job) -> bool:
-    """Whether the job is about to restart, or to be ready for the first time since it did."""
-    ready = conditions.find(job.status.conditions, "Ready")
-    if is_restarting(job):
-        return True
-    if not all(job.spec.peers.values()) or (ready is not None and ready.reason == "Provisioning"):
-        return False
-    return job.status.phase in ("starting", "stopping") or (
-        job.status.phase == "running" and job.status.ready_at is None
-    )
