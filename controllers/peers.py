@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.disruption import Go, Wait, is_serving
+from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_references, reference_of
 
@@ -20,6 +21,24 @@ def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
     With a reload signal, files are written again instead.
     """
     return _restarting(spec, changed_peers(spec.peers, before))
+
+
+def after_backup(job: Job, siblings: Iterable[Job], answer: Go | Wait) -> Go | Wait:
+    """A primary leaves the permit to a job of the backup replica that is in line to restart for new addresses too."""
+    if isinstance(answer, Wait) or not answer.needs_permit or answer.exempt or job.spec.role != "primary":
+        return answer
+    backups = (other for other in siblings if (other.spec.role, other.spec.entry) == ("backup", job.spec.entry))
+    return next((Wait("Busy", backup) for backup in backups if _is_in_line(backup)), answer)
+
+
+def _is_in_line(job: Job) -> bool:
+    """Whether its next reconcile will ask for a permit for an address restart."""
+    deferred = job.status.deferred
+    if job.deleting or was_paused(job) or not is_serving(job):
+        return False
+    if deferred is not None:
+        return (deferred.cause, deferred.reason) == ("addresses", "Busy")
+    return job.status.observed_generation != job.generation and bool(restarting_peers(job.spec, job.status.peers))
 
 
 def restarts_for_peers(spec: JobSpec, present: Collection[JobSpec], wanted: Collection[JobSpec]) -> bool:

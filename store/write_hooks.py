@@ -80,7 +80,7 @@ def concerns_owner(owner: Resource[Any, Any], before: Resource[Any, Any], after:
 
 
 def has_moved(before: Resource[Any, Any], after: Resource[Any, Any]) -> bool:
-    """Whether it is a job that has another place now."""
+    """Whether it is a job that has another place now, or may have entered or left a ready list."""
     return isinstance(after, Job) and _place(before.status) != _place(after.status)
 
 
@@ -97,7 +97,9 @@ def wake_users(tx: Tx, job: Resource[Any, Any]) -> None:
 
 
 def _place(status: JobStatus) -> tuple[object, ...]:
-    return (status.phase in ("pending", "backoff"), status.node, status.address)
+    ready = conditions.find(status.conditions, "Ready")
+    serves = status.phase == "running" and (status.kept or (ready is not None and ready.status == "True"))
+    return (status.phase in ("pending", "backoff"), status.node, status.address, serves and status.ports)
 
 
 def patience_of(owner: Resource[Any, Any] | None) -> float:

@@ -30,6 +30,7 @@ PROGRAMS = {
     "git": Program("git"),
     "haproxy": Program("haproxy", "sbin/haproxy"),
     "kubectl": Program("kubernetes-client"),
+    "nginx": Program("nginx", "sbin/nginx"),
     "pgbouncer": Program("pgbouncer", "sbin/pgbouncer"),
     "podman": Program("podman runc"),
     "postgres": Program("postgresql", "lib/postgresql/*/bin/initdb", "initdb"),

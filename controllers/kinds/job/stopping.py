@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
-from rmctl.controllers.kinds.job import effects, instances
+from rmctl.controllers.kinds.job import delisting, effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -49,8 +49,11 @@ class LiveInstance(NamedTuple):
 def request_stops(builder: DecisionBuilder, keep: frozenset[str], kill: frozenset[str]) -> DecisionBuilder:
     """Stop every instance but those to `keep`, and cancel the starts that no agent may have seen.
 
-    Instances in `kill` were ordered to stop before, and get no more time.
+    Instances in `kill` were ordered to stop before, and get no more time. Every stop passes here, so this is where one
+    waits until its instance has left the ready lists of other jobs.
     """
+    builder = delisting.hold_stops(builder, keep)
+    keep |= {stop.instance for stop in builder.status.pending_stops}
     view = builder.view
     stops: list[Effect] = []
     cancel: list[str] = []

@@ -7,10 +7,12 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.kinds.bundle.view import Neighbours
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.resources.kinds.job_references import shown_peers
 from rmctl.resources.names import Ref
+from rmctl.resources.validation import Invalid
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import BundleStage
 
@@ -144,32 +146,107 @@ def moved(on: BundleStage) -> list[str]:
     return [name.removeprefix("ch.primary.") for name in on.jobs if "10.0.0.d" in peers(on, name).values()]
 
 
-def test_a_new_address_reaches_one_member_after_the_other() -> None:
+def test_all_jobs_get_a_new_address_concurrently() -> None:
+    """Their permits make them restart one at a time."""
     on = three_users()
     known(placed(on, db="node-d")).run()
-    assert moved(on) == ["web"]
-    known(on).run()
-    assert moved(on) == ["web"], "it has not stopped yet"
-    known(on.seen().job("ch.primary.web", "starting", (False, "Starting"), peers=peers(on))).run()
-    assert moved(on) == ["web"]
-    known(placed(on, web="node-a")).run()
-    assert moved(on) == ["web", "web-2"]
-
-
-def test_nobody_keeps_an_old_address_for_the_sake_of_a_job_that_is_down() -> None:
-    on = three_users()
-    on.job("ch.primary.web-2", "pending", (False, "NoFit"), node=None, plans=1)
-    known(placed(on, db="node-d")).run()
-    assert moved(on) == ["web", "web-2"]
-    known(placed(on, web="node-a")).run()
     assert moved(on) == ["web", "web-2", "web-3"]
 
 
-def test_a_change_and_a_new_address_do_not_take_two_members_at_once() -> None:
-    on = three_users()
-    known(placed(on, db="node-d")).change(web("db.address", count=3, env={"A": "1"}), a_job_entry("db")).run()
-    changed = [name for name, job in on.jobs.items() if job.spec.env]
-    assert (moved(on), changed) == (["web"], ["ch.primary.web"])
+READY_FILE = {"each": "web", "ready": True, "text": "${each.address}"}
+NODES = {"web": "node-a", "web-2": "node-b", "web-3": "node-c"}
+
+
+def a_proxy(**files: Any) -> dict[str, Any]:
+    return a_job_entry("proxy", reloadSignal="HUP", files=files or {"upstream": READY_FILE})
+
+
+def serving(on: BundleStage, prefix: str = "ch.primary") -> BundleStage:
+    for port, (name, node) in enumerate(NODES.items(), 81):
+        on.job(f"{prefix}.{name}", node=node, ports=(f"{port}/tcp",))
+    return on
+
+
+def behind_a_proxy(**files: Any) -> BundleStage:
+    on = BundleStage.of(a_job_entry(count=3, **WEB_PORT), a_proxy(**files))
+    on.run()
+    known(serving(on)).run()
+    return on.job("ch.primary.proxy", node="node-d")
+
+
+def listed(on: BundleStage, key: str = "web.ready", **others: BundleStage) -> str:
+    known(on, **others).run()
+    return ",".join(map(str, on.jobs["ch.primary.proxy"].spec.peers[key])).replace("10.0.0.", "")
+
+
+@pytest.mark.parametrize(
+    ("phase", "ready"),
+    [
+        ("running", (False, "NotReady")),
+        ("running", (None, "NodeSilent")),
+        ("starting", (False, "Starting")),
+        ("stopping", (False, "Stopping")),
+        ("dormant", (True, "Dormant")),
+    ],
+)
+def test_a_ready_list_omits_a_job_that_is_not_serving(phase: str, ready: tuple[bool | None, str]) -> None:
+    assert listed(behind_a_proxy().job("ch.primary.web-2", phase, ready)) == "a:81,c:83"
+
+
+def test_a_ready_list_omits_a_job_that_is_being_deleted() -> None:
+    on = behind_a_proxy().change(a_job_entry(count=2, **WEB_PORT), a_proxy())
+    known(on).run()
+    assert listed(on) == "a:81,b:82"
+
+
+def test_a_job_with_a_deferred_update_stays_listed_with_the_port_of_its_instance() -> None:
+    on = behind_a_proxy().job("ch.primary.web-2", ready=(False, "Busy"), kept=True, ports=("70/tcp",))
+    assert listed(on) == "a:81,b:70,c:83"
+
+
+def test_a_ready_list_holds_all_placed_jobs_while_none_is_ready() -> None:
+    assert listed(behind_a_proxy().all("starting", (False, "Starting"))) == "a:81,b:82,c:83"
+
+
+def test_one_job_may_have_a_ready_list_and_a_plain_list_of_an_entry() -> None:
+    on = behind_a_proxy(upstream=READY_FILE, scrape=READY_FILE | {"ready": False})
+    on.job("ch.primary.web", ready=(False, "NotReady"))
+    assert (listed(on), listed(on, "web.all")) == ("b:82,c:83", "a:81,b:82,c:83")
+
+
+def test_an_unchanged_ready_list_writes_no_job() -> None:
+    on = behind_a_proxy().job("ch.primary.web", "starting", (False, "Starting"))
+    known(on).run()
+    on.job("ch.primary.web", "starting", (False, "Starting"), node="node-e")
+    on.job("ch.primary.web-2", ready=(False, "Reloading"), kept=True)
+    assert known(on).run().children == ()
+
+
+def test_a_ready_list_of_another_bundle_falls_over_to_its_backup() -> None:
+    shop = BundleStage.of(a_job_entry(count=3, **WEB_PORT), resiliencePolicy={})
+    shop.bundle = replace(shop.bundle, ref=Ref("bundle", "shop", "default"))
+    shop.run()
+    serving(shop, "shop.primary").job("shop.backup.web", node="node-f", ports=("81/tcp",))
+    on = BundleStage.of(a_proxy(upstream=READY_FILE | {"each": "shop/web"}))
+    assert listed(on, "shop/web.ready", shop=shop) == "a:81,b:82,c:83"
+    assert on.jobs["ch.primary.proxy"].labels["rmctl/uses.shop"] == "true"
+    for name in NODES:
+        shop.job(f"shop.primary.{name}", ready=(False, "NotReady"))
+    assert listed(on, "shop/web.ready", shop=shop) == "f:81"
+
+
+def test_the_ready_field_restarts_nothing() -> None:
+    plain, ready = (behind_a_proxy(upstream=READY_FILE | {"ready": value}) for value in (False, True))
+    assert run_fingerprint(plain.jobs["ch.primary.proxy"].spec) == run_fingerprint(ready.jobs["ch.primary.proxy"].spec)
+
+
+def test_a_ready_list_requires_a_reload_signal() -> None:
+    spec = BundleStage.of(a_job_entry(**WEB_PORT), a_job_entry("proxy", files={"up": READY_FILE})).bundle.spec
+    with pytest.raises(Invalid) as caught:
+        expand("ch", spec, {})
+    assert str(caught.value.errors[0]) == (
+        "spec.jobs[1].files.up.ready: true requires reloadSignal (HUP, USR1 or USR2), which announces a changed list"
+    )
 
 
 LISTED = {"files": {"upstream": {"each": "web", "text": "${each.address}"}}}

@@ -114,3 +114,9 @@ def test_the_server_replaces_the_names_that_it_knows() -> None:
     text = "at ${run.time} on ${node.address}, not $${run.time}"
     assert with_values(text, {"run.time": "noon"}) == "at noon on ${node.address}, not $${run.time}"
     assert with_values({"a": [text, 1]}, {}) == {"a": [text, 1]}
+
+
+def test_ready_requires_each() -> None:
+    assert refusal({"up": {"text": "x", "ready": True}}) == (
+        "spec.jobs[0].files.up.ready: true requires each, which names the entry whose ready jobs are listed"
+    )

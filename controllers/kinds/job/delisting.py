@@ -1,0 +1,139 @@
+"""Holds back the stop of an instance until the jobs with a ready list of its entry have stopped using its address.
+
+The instance is no longer the job's current one, so the bundles have taken it out of their lists. Each job that reloads
+such a list enqueues this one once it has been signalled: see `ready_lists`. The wait is stored in the job's status.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.kinds.job import instances, move_steps, permits
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.controllers.peers import is_listed_as_ready
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.job import Job, PendingStop
+from rmctl.resources.kinds.job_references import Place, first_port, reference_of
+from rmctl.resources.names import people
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.event import Event
+from rmctl.store.resource_rows import changed
+
+RELOAD_SECONDS = 1.0
+"""The time that a program gets between its reload signal and the stop of an instance that it was using."""
+SIGNAL_TIMEOUT_SECONDS = 10.0
+
+
+def hold_stops(builder: DecisionBuilder, keep: frozenset[str]) -> DecisionBuilder:
+    """Set `status.pendingStops` to the unwanted instances that must not be ordered to stop yet."""
+    before = {stop.instance: stop for stop in builder.status.pending_stops}
+    if not before and not any(user.status.ready_lists for user in builder.view.address_users):
+        return builder
+    pending = []
+    for claim in builder.view.allocations:
+        state = builder.states[claim.instance]
+        if claim.instance not in keep and isinstance(state, Running) and _may_wait(builder, claim, state.row):
+            builder, stop = _wait(builder, state.row, before.get(claim.instance))
+            pending += [] if stop is None else [stop]
+    return _pause_move(builder.with_status(pending_stops=tuple(pending)), before)
+
+
+def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> bool:
+    """Whether the instance can have been listed, has not been ordered to stop, and is not being evicted."""
+    permit = builder.status.disruption
+    evicted = (
+        claim.node in builder.view.ending
+        or (claim.ends_at is not None and claim.ends_at <= builder.now)
+        or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
+    )
+    ordered = instances.read(row.id).stop_key in builder.view.effects
+    return row.state == "ready" and bool(row.ports) and not evicted and not ordered
+
+
+def _wait(
+    builder: DecisionBuilder, row: Instance, stop: PendingStop | None
+) -> tuple[DecisionBuilder, PendingStop | None]:
+    """None once the instance may stop.
+
+    A list that already lacks the address may have lost it a moment ago, so its job gets the time to reload too.
+    """
+    lists, now = list(_lists_with_alternative(builder)), builder.now
+    if not lists:
+        return builder, None
+    own = (people(builder.job.name), builder.view.node(row.node).address, first_port(row.ports))
+    users = (user for user, places in lists if any((place.job, place.address, place.port) == own for place in places))
+    waiting_for = tuple(sorted({people(user.name) for user in users}))
+    since = now if stop is None else min(stop.since, now)  # the clock may have been set back
+    if not waiting_for:
+        signalled_at = now if stop is None or stop.signalled_at is None else min(stop.signalled_at, now)
+        stop = PendingStop(instance=row.id, since=since, signalled_at=signalled_at)
+        stops_at = signalled_at + RELOAD_SECONDS
+        return (builder.requeue_at(stops_at), stop) if now < stops_at else (builder, None)
+    deadline = max(since, builder.view.server_started_at) + SIGNAL_TIMEOUT_SECONDS  # no server, no signal
+    if now < deadline:
+        return builder.requeue_at(deadline), PendingStop(instance=row.id, since=since, waiting_for=waiting_for)
+    message = (
+        f"is stopping on {row.node} while still listed by {', '.join(waiting_for)}: no reload within"
+        f" {format_duration(SIGNAL_TIMEOUT_SECONDS)}, so requests may fail. See `rmctl why job/{waiting_for[0]}`"
+    )
+    return builder.adding(events=(Event("ReloadTimedOut", message, "Warning"),)), None
+
+
+def _lists_with_alternative(builder: DecisionBuilder) -> Iterator[tuple[Job, tuple[Place, ...]]]:
+    """Other jobs' ready lists of this entry that have another ready instance. Without one, waiting helps nobody."""
+    job, spec = builder.job, builder.job.spec
+    ready_roles = {other.spec.role for other in _same_entry(builder) if is_listed_as_ready(other)}
+    if not job.deleting and permits.is_ready(builder):
+        ready_roles.add(spec.role)
+    for user in builder.view.address_users:
+        for entry, places in user.status.ready_lists.items():
+            reference = reference_of(entry)
+            if user.deleting or (reference.bundle or user.spec.bundle, reference.job) != (spec.bundle, spec.entry):
+                continue
+            if ready_roles and (reference.bundle or (user.spec.role == spec.role and spec.role in ready_roles)):
+                yield user, places
+
+
+def _same_entry(builder: DecisionBuilder) -> list[Job]:
+    return [other for other in builder.view.sibling_jobs if other.spec.entry == builder.job.spec.entry]
+
+
+def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> DecisionBuilder:
+    """The timeout of `stoppingSource` is the source's grace period, so it runs from the stop command."""
+    move = builder.status.move
+    if move is None or move.phase != "stoppingSource":
+        return builder
+    stop = next((stop for stop in builder.status.pending_stops if stop.instance == move.source), None)
+    if stop is None and move.source not in before:
+        return builder
+    deadline = move_steps.step_now(builder, move.phase).deadline if stop is None else None
+    steps = (*move.steps[:-1], move.steps[-1].model_copy(update={"deadline": deadline}))
+    return move_steps.with_fields(builder, steps=steps, reason="" if stop is None else _explain(stop))
+
+
+def report(builder: DecisionBuilder) -> DecisionBuilder:
+    """Say what a stop is waiting for. When this job stops serving, others that are waiting may have no reason to."""
+    job, status = builder.job, builder.status
+    waiting = tuple(other.ref for other in _same_entry(builder) if other.status.pending_stops)
+    if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):
+        builder = builder.adding(wake=waiting)
+    if not status.pending_stops:
+        return builder
+    clause = _explain(status.pending_stops[0])
+    return builder.with_status(conditions=tuple(_with_clause(each, clause) for each in status.conditions))
+
+
+def _with_clause(ready: Condition, clause: str) -> Condition:
+    if ready.type != "Ready" or ready.status != "False":
+        return ready
+    return condition("Ready", False, ready.reason, f"{ready.message}; {clause}")
+
+
+def _explain(stop: PendingStop) -> str:
+    if not stop.waiting_for:
+        return f"its address has left all ready lists, and the stop follows after {format_duration(RELOAD_SECONDS)}"
+    return f"the stop is waiting for {', '.join(stop.waiting_for)} to reload without its address"

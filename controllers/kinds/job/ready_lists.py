@@ -1,0 +1,113 @@
+"""Keeps the ready lists of a running instance current, and records in the status which addresses it may be using.
+
+A list write repeats the files that the instance already has, with other addresses. So it needs no permit, leaves the
+job Ready, and also reaches an instance whose update or reload is deferred. `delisting` is the other side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from rmctl.controllers.kinds.job import instances, messages
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.instances import Running
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.job_references import READY, Place
+from rmctl.resources.names import Ref, job_key
+from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
+
+WRITE = "WriteFiles"
+KEY_PREFIX = "lists/"
+FIELD = "readyLists"
+"""In the request of a start or a write: the addresses in each ready list, by entry."""
+
+
+def follow(builder: DecisionBuilder) -> DecisionBuilder:
+    """Write changed lists beside the wanted instance once it has been ready, and signal it."""
+    if not builder.status.ready_lists and not any(file.ready for file in builder.job.spec.files.values()):
+        return builder
+    state = builder.wanted_state
+    if builder.job.deleting or not isinstance(state, Running) or state.row.state != "ready":
+        return _record(builder, ())
+    sent = _possibly_in_use(builder)
+    if sent and not any(effect.kind == WRITE for effect in builder.effects):
+        builder = _report_error(_write(builder, sent), sent[0])
+    new_writes = (effect.request for effect in builder.effects if effect.kind == WRITE)
+    return _record(builder, [*new_writes, *(record.request for record in sent)])
+
+
+def request_fields(spec: JobSpec) -> Document:
+    """The part of a start or a write that holds the job's ready lists. Empty for a job without any."""
+    entries = sorted({file.each for file in spec.files.values() if file.ready and file.each is not None})
+    return {FIELD: {entry: _current(spec, entry) for entry in entries}} if entries else {}
+
+
+def _current(spec: JobSpec, entry: str) -> list[Document]:
+    places = spec.peers.get(f"{entry}.{READY}", ())
+    return [{"job": place.job, "address": place.address, "port": place.port} for place in places]
+
+
+def is_list_write(record: EffectRecord) -> bool:
+    return record.key.startswith(KEY_PREFIX)
+
+
+def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
+    """All writes to an instance, newest first. Within one generation, a list write precedes a write of new files."""
+    records = (record for record in builder.view.effects.values() if record.kind == WRITE)
+    writes = (record for record in records if record.request["instance"] == instance)
+    return sorted(writes, key=lambda write: (write.generation, not is_list_write(write)), reverse=True)
+
+
+def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
+    """The writes that may have reached the instance, newest first, down to the write or start that certainly has."""
+    sent = []
+    for write in writes_to(builder, builder.wanted):
+        if write.state == "applied":
+            return [*sent, write]
+        if write.attempts or not write.final:
+            sent.append(write)
+    start = instances.start_of(builder.view, builder.wanted)
+    return [] if start is None else [*sent, start]
+
+
+def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBuilder:
+    """One write is in progress at a time, and a generation's lists are sent once."""
+    job, base = builder.job, sent[-1]
+    lists = {entry: _current(job.spec, entry) or old for entry, old in base.request.get(FIELD, {}).items()}
+    if not lists or all(record.request.get(FIELD) == lists for record in sent):
+        return builder
+    if any(not write.final or write.generation == job.generation for write in writes_to(builder, builder.wanted)):
+        return builder
+    instance, request = instances.read(builder.wanted), base.request
+    key = f"{KEY_PREFIX}{instance.generation}/{instance.attempt}/{job.generation}"
+    kept = ("project", "job", "jobUid", "instance", "values", "each", "runTime")
+    repeated = {name: request[name] for name in kept if name in request} | {
+        "files": request.get("spec", request)["files"],
+        "signal": request["spec"]["reloadSignal"] if "spec" in request else request["signal"],
+    }
+    return builder.adding(effects=(Effect(WRITE, key, base.provider, repeated | {FIELD: lists}, target=base.target),))
+
+
+def _report_error(builder: DecisionBuilder, latest: EffectRecord) -> DecisionBuilder:
+    failing = is_list_write(latest) and latest.state != "applied" and latest.code != CANCELLED
+    if not failing or not latest.error or builder.status.deferred is not None:
+        return builder
+    if latest.state != "rejected":
+        return builder.deferring("reload", "Reloading", latest.error)
+    return builder.deferring("reload", "FilesRefused", messages.files_refused(builder.job, latest.error))
+
+
+def _record(builder: DecisionBuilder, requests: Iterable[Document]) -> DecisionBuilder:
+    """Store the addresses in these requests, and enqueue the jobs whose addresses have gone: they may be waiting."""
+    lists: dict[str, tuple[Place, ...]] = {}
+    for request in requests:
+        for entry, places in request.get(FIELD, {}).items():
+            lists[entry] = tuple(dict.fromkeys((*lists.get(entry, ()), *map(Place.model_validate, places))))
+    before = builder.status.ready_lists
+    if lists == before:
+        return builder
+    gone = (place for entry, places in before.items() for place in places if place not in lists.get(entry, ()))
+    keys = (job_key(place.job) for place in gone)
+    refs = (Ref("job", key.wire, builder.job.project) for key in keys if key is not None)
+    return builder.with_status(ready_lists=lists).adding(wake=tuple(ref for ref in refs if ref != builder.job.ref))
