@@ -78,6 +78,8 @@ class Stage:
     allocations: dict[str, Allocation] = field(default_factory=dict)
     siblings: list[Sibling] = field(default_factory=list)
     sibling_jobs: list[Job] = field(default_factory=list)
+    other_users: list[Job] = field(default_factory=list)
+    server_started_at: float = 0.0
     budget: Budget = field(default_factory=Budget)
     owner_restarted_at: float | None = None
     missing_secret: str | None = None
@@ -154,6 +156,8 @@ class Stage:
             nodes=dict(self.nodes),
             siblings=tuple(self.siblings),
             sibling_jobs=tuple(self.sibling_jobs),
+            address_users=(*self.sibling_jobs, *self.other_users),
+            server_started_at=self.server_started_at,
             budget=self.budget,
             owner_restarted_at=self.owner_restarted_at,
             missing_secret=self.missing_secret,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.disruption import Request
+from rmctl.controllers.disruption import Request, Wait
 from rmctl.controllers.kinds.job import permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, StartSent, StartUnknown
-from rmctl.controllers.peers import restarting_peers
+from rmctl.controllers.peers import after_backup, restarting_peers
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job_references import Place, changed_peers, reference_of, shown_peers
 from rmctl.resources.records.event import Event
@@ -30,9 +30,10 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
         event = Event("PeerMoved", f"gets changed files because {_moves(changed)}")
         return builder.with_status(peers=current).adding(events=(event,))
-    builder, granted = permits.acquire(builder, Request("addresses"))
-    if not granted:
-        return builder
+    answer = after_backup(builder.job, builder.view.sibling_jobs, permits.ask(builder, Request("addresses")))
+    if isinstance(answer, Wait):
+        return permits.wait(builder, "addresses", answer)
+    builder = permits.take(builder, "addresses", answer)
     restarted = builder.with_status(peers=current, attempt=status.next_attempt, next_node=status.node)
     return restarted.adding(events=(Event("PeerMoved", f"restarted because {_moves(changed)}"),))
 
@@ -55,7 +56,8 @@ def missing(builder: DecisionBuilder) -> str:
     key = next((key for key, places in spec.peers.items() if not places), None)
     if key is None:
         return ""
-    reference, name = reference_of(key), key.removesuffix(".all")
+    reference = reference_of(key)
+    name = reference.name
     if reference.bundle:
         return f"waits for the address of {name}, which has no place yet"
     same = [

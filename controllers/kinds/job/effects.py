@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal
 
-from rmctl.controllers.kinds.job import instances
+from rmctl.controllers.kinds.job import instances, ready_lists
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
@@ -65,7 +65,7 @@ def start(
     if status.image_digest is not None:
         order["imageDigest"] = status.image_digest
     values = reference_values(job.spec.peers)
-    order |= filled_values(job.spec)
+    order |= filled_values(job.spec) | ready_lists.request_fields(job.spec)
     if status.schedule is not None and status.schedule.run is not None:
         order["runTime"] = values[RUN_TIME] = rfc3339(status.schedule.run.time)
     if values:
@@ -93,6 +93,7 @@ def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:
     """The order to write the present files beside a running instance, and to send it the job's reload signal."""
     files = job.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include={"files"}).get("files", {})
     request = _about(job, str(instance)) | {"files": files, "signal": job.spec.reload_signal} | filled_values(job.spec)
+    request |= ready_lists.request_fields(job.spec)
     return Effect("WriteFiles", f"{instance.files_key}{job.generation}", PROVIDER, request, target=node)
 
 
@@ -102,7 +103,7 @@ def filled_values(spec: JobSpec) -> Document:
         return {}
     ports = spec.requirements.host_ports
     values = reference_values(spec.peers) | ({OWN_PORT: ports[0].partition("/")[0]} if ports else {})
-    entries = {file.each for file in spec.files.values() if file.each is not None}
+    entries = {file.each for file in spec.files.values() if file.each is not None and not file.ready}
     each = {entry: [_each(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)}
     return {**({"values": values} if values else {}), **({"each": each} if each else {})}
 

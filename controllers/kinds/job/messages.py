@@ -103,3 +103,7 @@ def display_name(job: Job) -> str:
 def utc_time(at: float) -> str:
     """`14:02:47Z`"""
     return datetime.fromtimestamp(int(at), UTC).strftime("%H:%M:%SZ")
+
+
+def files_refused(job: Job, error: str | None) -> str:
+    return f"{error}. Correct that; `rmctl restart {display_name(job)}` starts with the new ones"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from rmctl.controllers.disruption import Request
-from rmctl.controllers.kinds.job import effects, instances, messages, permits
+from rmctl.controllers.kinds.job import effects, instances, messages, permits, ready_lists
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import InstanceId, Running
 from rmctl.resources.canonical_json import Document, without
@@ -44,13 +44,15 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if latest is not None and not latest.final:
         waiting = builder.deferring("reload", "Reloading", "an earlier change is being written")
         return replace(waiting, cancel=builder.cancel + (() if latest.cancelled else (latest.key,)))
-    sent, certain = _last_sent(builder, instance, writes)
+    sent, certain = _last_sent(builder, instance)
     if certain and sent == files:
         return builder
     if without(sent, FILLED) != without(files, FILLED) or spec.runs_to_completion:
         builder, granted = permits.acquire(builder, Request("reload"))
         if not granted:
             return builder
+    if any(not write.final for write in ready_lists.writes_to(builder, builder.wanted)):
+        return builder.deferring("reload", "Reloading", "a ready list is being written")
     write = effects.write_files(job, instance, state.row.node)
     return builder.adding(effects=(write,)).deferring("reload", "Reloading", WRITING)
 
@@ -63,8 +65,7 @@ def _is_about(write: EffectRecord, job: Job, files: Document) -> bool:
 def _follow(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
     """Report the progress of the write, and hold the permit until the job has survived its signal."""
     if write.state == "rejected":
-        way_out = f"Correct that; `rmctl restart {messages.display_name(builder.job)}` starts with the new ones"
-        return builder.deferring("reload", "FilesRefused", f"{write.error}. {way_out}")
+        return builder.deferring("reload", "FilesRefused", messages.files_refused(builder.job, write.error))
     if write.state != "applied":
         return builder.deferring("reload", "Reloading", write.error or WRITING)
     signal = f"SIG{write.request['signal']}"
@@ -109,10 +110,10 @@ def _writes(builder: DecisionBuilder, instance: InstanceId) -> list[EffectRecord
     return sorted(found, key=lambda one: one.generation, reverse=True)
 
 
-def _last_sent(builder: DecisionBuilder, instance: InstanceId, writes: Iterable[EffectRecord]) -> tuple[Document, bool]:
+def _last_sent(builder: DecisionBuilder, instance: InstanceId) -> tuple[Document, bool]:
     """The files that were last sent to the instance, and whether it certainly has them: a write may fail halfway."""
-    for write in writes:
-        if write.state == "applied" or write.attempts:
+    for write in ready_lists.writes_to(builder, str(instance)):
+        if write.state == "applied" or (write.attempts and not ready_lists.is_list_write(write)):
             return _files_in(write), write.state == "applied"
     start = instances.start_of(builder.view, str(instance))
     return (NOTHING, False) if start is None else (_files_in(start), True)

@@ -25,6 +25,7 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
@@ -102,6 +103,9 @@ class JobView:
     siblings: Sequence[Sibling] = ()
     sibling_jobs: Sequence[Job] = ()
     """The other jobs of its owner, for `may_disturb`. Those of a node service are read only when that is asked."""
+    address_users: Sequence[Job] = ()
+    """The jobs that may have its address in a ready list: its siblings, and those that refer to its bundle."""
+    server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
     missing_secret: str | None = None
@@ -166,6 +170,8 @@ def observe(job: Job, reader: Reader) -> JobView:
     return replace(
         own,
         sibling_jobs=_siblings(job, reader) if permits else siblings,
+        address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
+        server_started_at=reader.server_started_at,
         siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
         sold_out=reader.sold_out(job.spec.pool) if reader.scheduling().clouds else (),
         spent=reader.spent(job.spec.pool) if reader.scheduling().clouds else 0.0,
@@ -244,6 +250,15 @@ def _siblings(job: Job, reader: Reader) -> list[Job]:
     else:
         found = reader.owned(job.owner, "job")
     return [other for other in found if isinstance(other, Job) and other.uid != job.uid]
+
+
+def _users_in_other_bundles(job: Job, view: JobView, reader: Reader) -> list[Job]:
+    """Both lookups are cached, and the first is shared by all jobs."""
+    listable = not job.spec.node_service and any(row.state == "ready" and row.ports for row in view.instances)
+    if not listable or not reader.by_label("job", USES_OTHERS, "true"):
+        return []
+    users = reader.by_label("job", uses_label(job.spec.bundle), "true", job.project)
+    return [user for user in users if isinstance(user, Job) and user.spec.bundle != job.spec.bundle]
 
 
 def _is_current(job: Job) -> bool:
