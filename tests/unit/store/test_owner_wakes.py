@@ -9,7 +9,8 @@ import pytest
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Clock, Job, JobStatus, LastExit, Refusal, Restarts, Run, TakenFrom
+from rmctl.resources.kinds.job import Clock, Job, JobStatus, LastExit, PendingStop, Refusal, Restarts, Run, TakenFrom
+from rmctl.resources.kinds.job_references import Place
 from rmctl.store.write_hooks import concerns_owner
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
@@ -32,6 +33,8 @@ OTHERS: dict[str, Any] = {
     "ready_at": 7.0,
     "ports": ("7",),
     "peers": {"db": "10.0.0.9:7"},
+    "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
+    "pending_stops": (PendingStop(instance="i", since=7.0),),
     "gpu_index": 7,
     "devices": ("gpu-7",),
     "reservation": TakenFrom(name="r", uid="r"),
