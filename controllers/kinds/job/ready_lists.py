@@ -61,7 +61,7 @@ def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
 
 def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
     """The writes that may have reached the instance, newest first, down to the write or start that certainly has."""
-    sent = []
+    sent: list[EffectRecord] = []
     for write in writes_to(builder, builder.wanted):
         if write.state == "applied":
             return [*sent, write]
