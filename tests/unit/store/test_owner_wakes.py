@@ -16,12 +16,14 @@ from rmctl.resources.kinds.job import (
     Job,
     JobStatus,
     LastExit,
+    PendingStop,
     Permit,
     Refusal,
     Restarts,
     Run,
     TakenFrom,
 )
+from rmctl.resources.kinds.job_references import Place
 from rmctl.store.write_hooks import concerns_owner
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
@@ -44,6 +46,8 @@ OTHERS: dict[str, Any] = {
     "ready_at": 7.0,
     "ports": ("7",),
     "peers": {"db": "10.0.0.9:7"},
+    "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
+    "pending_stops": (PendingStop(instance="i", since=7.0),),
     "gpu_index": 7,
     "devices": ("gpu-7",),
     "reservation": TakenFrom(name="r", uid="r"),
