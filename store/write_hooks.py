@@ -80,7 +80,7 @@ def concerns_owner(owner: Resource[Any, Any], before: Resource[Any, Any], after:
 
 
 def has_moved(before: Resource[Any, Any], after: Resource[Any, Any]) -> bool:
-    """Whether it is a job that has another place now."""
+    """Whether it is a job that has another place now, or may have entered or left a ready list."""
     return isinstance(after, Job) and _place(before.status) != _place(after.status)
 
 
@@ -97,7 +97,9 @@ def wake_users(tx: Tx, job: Resource[Any, Any]) -> None:
 
 
 def _place(status: JobStatus) -> tuple[object, ...]:
-    return (status.phase in ("pending", "backoff"), status.node, status.address)
+    ready = conditions.find(status.conditions, "Ready")
+    serves = status.phase == "running" and (status.kept or (ready is not None and ready.status == "True"))
+    return (status.phase in ("pending", "backoff"), status.node, status.address, serves and status.ports)
 
 
 def patience_of(owner: Resource[Any, Any] | None) -> float:
@@ -110,7 +112,8 @@ def _reported(status: JobStatus) -> tuple[object, ...]:
     return (
         *(status.phase, status.node, status.zone, status.address, status.observed_generation, status.run_fingerprint),
         *(status.history_generation, status.terminal, status.owes_restart, status.ever_ran, status.plans > 0),
-        *(status.restarts.last_hour, status.restarts.ceiling, status.peers),
+        *(status.restarts.last_hour, status.restarts.ceiling, status.peers, status.image_digest),
+        *(status.kept, status.deferred, status.disruption, status.consecutive_failures),
         status.schedule is not None and status.schedule.problem is not None,
         *((one.type, one.status, one.reason, one.message) for one in status.conditions),
     )

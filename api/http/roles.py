@@ -119,6 +119,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/batch": {"POST": Permission("operator", "apply", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/plan": {"POST": Permission("viewer", "plan", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/undo": {"POST": Permission("operator", "undo changes", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/undo/guards/{{id}}": {"GET": READ._replace(reach=Reach.FILTERED)},
     "/api/v1/nodes": {"GET": READ, **dict.fromkeys(("POST", "PUT", "DELETE"), UNSUPPORTED)},
     "/api/v1/nodes/{name}": {
         "GET": READ,
@@ -133,6 +134,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
     **_action("reconcile", "operator", "reconcile"),
+    **_action("promote", "operator", "promote"),
     **_action("removal", "admin", "force the removal of"),
     **_action("exec", "admin", "run commands in"),
     f"{ROOT}/nodes/drain": {"POST": Permission("operator", "drain nodes", dry_run=True)},

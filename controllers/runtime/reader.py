@@ -11,6 +11,7 @@ from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
@@ -20,6 +21,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.records.origin import Origin
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, nodes, resources
@@ -28,6 +30,7 @@ from rmctl.store.capacity import device_bookings, ledger, move_slots
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
+from rmctl.store.specs import generations
 
 
 class SnapshotReader:
@@ -47,6 +50,12 @@ class SnapshotReader:
 
     def by_label(self, kind: str, key: str, value: str, project: str | None = None) -> Sequence[Resource[Any, Any]]:
         return resources.labelled(self._tx, kind, key, value, project)
+
+    def origin(self, resource: Resource[Any, Any]) -> Origin:
+        return generations.origin(self._tx, resource)
+
+    def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
+        return generations.pinned_images(self._tx, uid, preferred)
 
     def allocations(
         self, *, uid: str | None = None, node: str | None = None, pool: str | None = None

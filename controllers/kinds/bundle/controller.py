@@ -7,6 +7,7 @@ from functools import partial
 from typing import ClassVar
 
 from rmctl.controllers.expansion import Expected
+from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
 from rmctl.controllers.kinds.bundle.ending import deletion_time
@@ -15,10 +16,13 @@ from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.messages import counted
+from rmctl.controllers.rollout_jobs import rollout_events
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
+from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Broken, Bundle, BundleStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
@@ -38,7 +42,10 @@ class BundleController:
         return observe(resource, reader)
 
     def decide(self, resource: Bundle, view: BundleView, facts: Facts) -> Decision:
-        return _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, facts.now)
+        now = whole_milliseconds(facts.now)
+        decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
+        assert isinstance(decision.status, BundleStatus)
+        return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -52,13 +59,14 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         one.key.wire: wanted_document(bundle, one.document, jobs.get(one.key.wire), broken=broken is not None)
         for one in expected
     }
-    plan = plan_rollout(bundle, expected, documents, jobs, now)
+    images, documents = pin_bundle(bundle, expected, documents, jobs, view.change.restorable)
+    plan = plan_rollout(bundle, expected, documents, view, now)
     present = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: present(jobs[name]) for name in plan.held}
-    addressing = with_addresses(bundle, expected, documents, plan.held, jobs, view.neighbours, present)
+    addressing = with_addresses(expected, documents, plan.held, jobs, view.neighbours, present)
     children = changes(bundle, expected, addressing.documents, jobs)
     status = _status(bundle, view, expected, broken, replace(plan, waiting=addressing.waiting))
-    status = status.model_copy(update={"uses": addressing.uses})
+    status = status.model_copy(update={"uses": addressing.uses, "images": images})
     if not children:
         status = status.model_copy(update={"delete_at": deletion_time(bundle, view.jobs, now)})
     requeue_after = None if plan.next_check is None else max(plan.next_check - now, 0.0)
@@ -107,6 +115,8 @@ def _status(
         jobs=job_counts,
         members=member_counts(bundle, jobs),
         rollout=plan.rollout,
+        images=bundle.status.images,
+        templates={template.name: template.generation for template in view.used_templates},
         broken=broken,
     )
 
@@ -146,4 +156,4 @@ def _events(bundle: Bundle, status: BundleStatus, children: tuple[Apply | Delete
     reported = None if before is None or before.status != "True" else before.message
     if after is not None and after.status == "True" and after.message != reported:
         events.append(Event("ResilienceDegraded", after.message, "Warning"))
-    return tuple(events)
+    return (*events, *rollout_events(bundle.status.rollout, status.rollout))

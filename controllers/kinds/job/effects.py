@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Literal
 
-from rmctl.controllers.kinds.job import instances
+from rmctl.controllers.kinds.job import instances, ready_lists
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_entry import Container
 from rmctl.resources.kinds.job_references import Place, reference_values
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.images import name_of
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, OWN_PORT, RUN_TIME, with_values
 
 PROVIDER = "agents"
@@ -38,8 +39,9 @@ PLACEMENT_FIELDS = {
     "peers",
     "placing_stopped",
     "history_generation",
+    "image_digest",
 }
-"""Fields of a job's spec that matter only to placement and are not sent to the agent."""
+"""Fields of a job's spec that are not sent to the agent as part of it. Most matter only to placement."""
 
 
 def start(
@@ -62,10 +64,10 @@ def start(
     status = status or job.status
     if status.next_node == node:
         order["pulled"] = True
-    if status.image_digest is not None:
-        order["imageDigest"] = status.image_digest
+    if (digest := job.spec.image_digest or status.image_digest) is not None:
+        order["imageDigest"] = digest
     values = reference_values(job.spec.peers)
-    order |= filled_values(job.spec)
+    order |= filled_values(job.spec) | ready_lists.request_fields(job.spec)
     if status.schedule is not None and status.schedule.run is not None:
         order["runTime"] = values[RUN_TIME] = rfc3339(status.schedule.run.time)
     if values:
@@ -93,6 +95,7 @@ def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:
     """The order to write the present files beside a running instance, and to send it the job's reload signal."""
     files = job.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include={"files"}).get("files", {})
     request = _about(job, str(instance)) | {"files": files, "signal": job.spec.reload_signal} | filled_values(job.spec)
+    request |= ready_lists.request_fields(job.spec)
     return Effect("WriteFiles", f"{instance.files_key}{job.generation}", PROVIDER, request, target=node)
 
 
@@ -102,7 +105,7 @@ def filled_values(spec: JobSpec) -> Document:
         return {}
     ports = spec.requirements.host_ports
     values = reference_values(spec.peers) | ({OWN_PORT: ports[0].partition("/")[0]} if ports else {})
-    entries = {file.each for file in spec.files.values() if file.each is not None}
+    entries = {file.each for file in spec.files.values() if file.each is not None and not file.ready}
     each = {entry: [_each(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)}
     return {**({"values": values} if values else {}), **({"each": each} if each else {})}
 
@@ -115,8 +118,10 @@ def pull(job: Job, node: str) -> Effect:
     """The order to get the image of the present spec, for its next run."""
     chosen = job.spec.container or Container()
     login = {} if chosen.login is None else {"login": chosen.login.model_dump(mode="json")}
-    request = {"image": job.spec.image, "project": job.project, **login}
-    always = {"always": True} if chosen.pull == "always" else {}
+    digest = job.spec.image_digest
+    image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
+    request = {"image": image, "project": job.project, **login}
+    always = {"always": True} if chosen.pull == "always" and digest is None else {}
     return Effect(PULL, f"{pull_keys(job)}{node}", PROVIDER, {**request, **always}, target=node)
 
 
