@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 ROUNDING_SECONDS = 0.002
 """A status keeps milliseconds."""
+TIMEOUT_MARGIN_SECONDS = 5.0
 
 
 class DrainLaws:
@@ -64,6 +66,16 @@ class DrainLaws:
                     self._closed[resource.name].clear()
             case _:
                 pass
+
+    def latest(self, node: str) -> Drain:
+        return self._drains[node]
+
+    def check_timeouts(self) -> None:
+        """Every drain ends by its timeout, or begins to terminate its node. To be called between faults."""
+        for drain in self._drains.values():
+            late = self._world.scheduler.now - (drain.status.ends_at or math.inf)
+            if drain.runs and drain.status.phase in ("migrating", "waiting") and late > TIMEOUT_MARGIN_SECONDS:
+                self._world.fail(f"{drain.ref} is still {drain.status.phase} {late:.0f} s after its timeout")
 
     def was_drained(self, node: str | None) -> bool:
         return node in self._drains

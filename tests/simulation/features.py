@@ -8,19 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
+from tests.simulation import undoing
 from tests.simulation.images import MISSING_IMAGE
-from tests.simulation.machine import BAD_TEXT, CONFIG_FILE, REFUSED_TEXT
+from tests.simulation.machine import BAD_TEXT, CONFIG_FILE, READY_LIST, REFUSED_TEXT
 
 if TYPE_CHECKING:
     from tests.simulation.mix import Mix
 
 Step = Callable[["Mix"], None]
-READY_LIST = "upstreams"
-LIST_TEXT = "${each.address}:${each.port},"
 
 
 @dataclass(frozen=True)
@@ -95,6 +95,28 @@ def volume(mix: Mix) -> None:
     mix.web["container"]["volumes"] = {"/data": "data"}
 
 
+@register(TRAITS, 0.25)
+def ready_list(mix: Mix) -> None:
+    upstreams = {"each": "web", "ready": True, "text": "${each.address}:${each.port} "}
+    mix.add_entry("proxy", files={READY_LIST: upstreams}, reloadSignal="HUP")
+
+
+@register(TRAITS, 0.25)
+def min_ready(mix: Mix) -> None:
+    mix.update["minReadySeconds"] = 4
+
+
+@register(TRAITS, 0.2, requires=("count",))
+def canary(mix: Mix) -> None:
+    mix.update["canary"] = 1
+
+
+@register(TRAITS, 0.15)
+def undo_on_failure(mix: Mix) -> None:
+    mix.update |= {"onFailure": "undo", "minReadySeconds": mix.update.get("minReadySeconds", 3)}
+    mix.world.outside.spawn("undo", partial(undoing.watch_guards, mix.world))
+
+
 @register(TRAITS, 0.12)
 def address(mix: Mix) -> None:
     """`web` restarts when `db` moves."""
@@ -131,13 +153,14 @@ def _vary_run(mix: Mix, entry: Document) -> None:
 
 @register(TRAITS, 0.15, excludes=("backup",))
 def node_service(mix: Mix) -> None:
+    update = {name: value for name, value in mix.update.items() if name != "strategy"}
     job = {"command": ["run"], "parameters": {"version": 0}, "requirements": {"requiredCapacity": 0.5}}
-    mix.service = {"pool": "local", "update": {"maxUnavailable": mix.pick(1, 2)}, "job": job}
+    mix.service = {"pool": "local", "update": update, "job": job}
 
 
 @register(TRAITS, 0.15)
 def final_drain(mix: Mix) -> None:
-    mix.drains_at_end = True
+    mix.finale = mix.drain_a_settled_node
 
 
 # Actions
@@ -197,6 +220,21 @@ def service_update(mix: Mix) -> None:
     assert mix.service is not None
     mix.service["job"]["parameters"] = {"version": mix.next_version(), **mix.pick({}, {}, {"exits": 0.5})}
     mix.apply_service()
+
+
+@register(ACTIONS, 8, requires=("canary",))
+def promote(mix: Mix) -> None:
+    """Release a version, and promote it whether or not its canary has passed."""
+    mix.pick(good_update, good_update, bad_update)(mix)
+    mix.later(partial(mix.promote, mix.pick(*mix.owners)))
+
+
+@register(ACTIONS, 1.5)
+def undo(mix: Mix) -> None:
+    if "image" in mix.traits:
+        mix.world.registry.push(mix.web["image"])
+    mix.pick(good_update, bad_update)(mix)
+    mix.later(partial(mix.world.client.write, partial(undoing.undo, mix.pick(*mix.owners))))
 
 
 @register(ACTIONS, 1, requires=("count",))

@@ -122,6 +122,8 @@ class FinalChecks:
         yield from self._world.watcher.moves.leftovers(tx)
         yield from self._world.watcher.drains.leftovers(tx)
         yield from self._world.watcher.disruptions.leftovers()
+        yield from self._world.watcher.rollouts.leftovers(tx)
+        yield from self._world.watcher.lists.leftovers()
         yield from self._world.watcher.spares.leftovers(tx)
         yield from self._world.watcher.peers.leftovers(tx)
         yield from self._world.watcher.services.leftovers(tx)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 READY_SECONDS = 1.0
 FENCE_GRACE_SECONDS = 9.0
 CONFIG_FILE = "app.conf"
+READY_LIST = "upstreams"
 BAD_TEXT = "bad"
 """A job exits soon after it has read a configuration file with this text."""
 REFUSED_TEXT = "refused"

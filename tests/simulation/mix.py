@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from rmctl.api.http.operations import promotion
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.undo_guarding import guard_rollout
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.moving import drains
+from tests.simulation.agent import CAPACITY_MILLI
+from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.features import ACTIONS, TRAITS, Feature
-from tests.simulation.machine import Machine, Process
+from tests.simulation.machine import Machine, Process, is_bound_to_exit
 from tests.simulation.moving import Movers
+from tests.simulation.undoing import CALLER
 from tests.support.builders import a_job_entry
 
 if TYPE_CHECKING:
@@ -26,6 +33,7 @@ SERVICE = Ref("node-service", "s0")
 ACTION_KINDS = 3
 STARTUP_SECONDS = 4.0
 READY_TIMEOUT_SECONDS = 25
+FINAL_DRAIN_SECONDS = 90
 
 
 class Mix:
@@ -41,7 +49,8 @@ class Mix:
         self.updated = [self.web]
         """The entries that `release` changes."""
         self.service: Document | None = None
-        self.drains_at_end = False
+        self.finale: Callable[[], None] | None = None
+        """Runs once the fleet has settled after the last fault. It then has to settle again."""
         self.traits: set[str] = set()
         self._version = 0
         for trait in TRAITS:
@@ -92,21 +101,38 @@ class Mix:
         self.web["parameters"] = {"version": version, **(defect or {})}
         self.apply()
 
+    @property
+    def owners(self) -> list[Ref]:
+        return [BUNDLE] if self.service is None else [BUNDLE, SERVICE]
+
     def apply(self) -> None:
-        self.world.client.put(BUNDLE.name, deepcopy(self.bundle))
+        self._apply(BUNDLE, self.bundle)
 
     def apply_service(self) -> None:
-        document = deepcopy(self.service)
-        assert document is not None
+        assert self.service is not None
+        self._apply(SERVICE, self.service)
 
-        def put(tx: Tx) -> None:
-            stored = resources.find(tx, SERVICE)
+    def _apply(self, ref: Ref, manifest: Document) -> None:
+        """Repeats the request until it is answered."""
+        document = deepcopy(manifest)
+
+        def apply(tx: Tx) -> bool:
+            stored = resources.find(tx, ref)
             if stored is None:
-                resources.create(tx, SERVICE, document)
-            else:
-                resources.replace(tx, stored, document=document)
+                resources.create(tx, ref, document, finalizers=("rmctl/jobs",) if ref == BUNDLE else ())
+            elif stored.document != document:
+                guard_rollout(tx, CALLER, resources.replace(tx, stored, document=document))
+            return True
 
-        self.world.client.write(put)
+        while self.world.client.write(apply) is not True:
+            self.world.scheduler.sleep(0.5)
+
+    def promote(self, ref: Ref) -> None:
+        def write(tx: Tx) -> None:
+            with suppress(Problem):  # its generation has not been reconciled yet
+                promotion.promote(tx, ref, CALLER.name)
+
+        self.world.client.write(write)
 
     def patch_job(self, patch: Callable[[float], Document], where: Callable[[Job], bool] = lambda _job: True) -> None:
         """Merge `patch(now)` into the spec of a random job."""
@@ -133,7 +159,7 @@ class Mix:
 
     @contextmanager
     def temporarily(self, document: Document, field: str, value: object) -> Iterator[None]:
-        """Set a field for a few seconds, and then apply the manifest until the correction is acknowledged."""
+        """Set a field for a few seconds, and then apply the manifest without it."""
         before = deepcopy(document.get(field))
         document[field] = value
         yield
@@ -143,5 +169,22 @@ class Mix:
         else:
             document[field] = before
         self.apply()
-        while BUNDLE.name not in self.world.client.acknowledged:
-            self.apply()
+
+    def drain_a_settled_node(self) -> None:
+        """Once faults have stopped, a drain empties its node if the jobs fit, their peers are ready and runs end."""
+        world = self.world
+        jobs = [job for job in world.watcher.jobs.values() if not job.spec.runs_to_completion]
+        fits = sum(claim.capacity_milli for claim in world.watcher.allocations.values()) <= CAPACITY_MILLI
+        healthy = all(ready_instance(job) and job.spec.active and job.status.deferred is None for job in jobs)
+        if not fits or not healthy or "volume" in self.traits or any(is_bound_to_exit(job.spec) for job in jobs):
+            return
+        for node in world.nodes:
+            self.movers.uncordon(node.name)
+        node_name = self.pick(*jobs).status.node or ""
+        document = {"timeoutMs": FINAL_DRAIN_SECONDS * 1000, "whenEmpty": "keep"}
+        world.client.write(lambda tx: drains.request(tx, node_name, document))
+        while (drain := world.watcher.drains.latest(node_name)).runs:
+            world.scheduler.sleep(1.0)
+        world.counts["final drains"] += 1
+        if drain.status.phase != "done":
+            world.fail(f"{drain.ref} of a healthy fleet ended as {drain.status.phase}: {drain.status.jobs}")

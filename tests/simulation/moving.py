@@ -92,8 +92,8 @@ class Movers:
             document |= {"force": True, "reason": "the disk fails", "timeoutMs": pick([0, *DRAIN_MS])}
         self._write(lambda tx: [drains.request(tx, node, document) for node in nodes if _is_known(tx, node)])
 
-    def uncordon(self) -> None:
-        node, abort_moves = self._pick_node(), self._random.random() < 0.5
+    def uncordon(self, node: str = "") -> None:
+        node, abort_moves = node or self._pick_node(), self._random.random() < 0.5
 
         def uncordon(tx: Tx) -> None:
             with suppress(Problem):  # its machine is being terminated

@@ -1,15 +1,11 @@
-"""What must hold of jobs that use the addresses of others, and of jobs that one entry makes together."""
+"""What must hold of jobs that use the addresses of others."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.bundle.view import is_ready
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_references import Place, reference_of
 from rmctl.resources.names import Ref, job_key
@@ -29,34 +25,12 @@ class PeerLaws:
         self._world = world
 
     def written(self, before: Job | None, job: Job) -> None:
-        """An address is replaced, but never taken away; and a change takes one member of an entry at a time."""
+        """An address is replaced, but never taken away."""
         if before is None or before.generation == job.generation:
             return
         for key, places in job.spec.peers.items():
             if not places and before.spec.peers.get(key):
                 self._world.fail(f"{job.ref} has lost the address of {key}")
-        changed = run_fingerprint(before.spec.model_copy(update={"restarted_at": job.spec.restarted_at}))
-        if changed != run_fingerprint(job.spec) and is_serving(before):
-            self._check_turn(job)
-
-    def _check_turn(self, job: Job) -> None:
-        with self._world.committed() as tx:
-            bundle = resources.find(tx, Ref("bundle", job.spec.bundle, job.project))
-        if not isinstance(bundle, Bundle) or bundle.spec.update.strategy == "allAtOnce":
-            return
-        count = next((entry.count for entry in bundle.spec.jobs if entry.job_name == job.spec.entry), 1)
-        if count == 1:
-            return
-        self._world.counts["turns"] += 1
-        same = (job.spec.bundle, job.spec.role, job.spec.entry)
-        others = [
-            other
-            for other in self._world.watcher.jobs.values()
-            if (other.spec.bundle, other.spec.role, other.spec.entry) == same and other.uid != job.uid
-        ]
-        ready = sum(is_ready(other) for other in others if other.spec.member <= count)
-        if ready < count - 1:
-            self._world.fail(f"{job.ref} changes while {ready} of {count - 1} others are ready")
 
     def forking(self, command: StartJob) -> None:
         left = [text for _, text in command.spec.texts_with_references() if "${job." in text]

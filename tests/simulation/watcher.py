@@ -20,6 +20,7 @@ from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, queue
 from rmctl.store.db import tables
@@ -27,9 +28,11 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.notifications import EffectDue, Released, Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.disruption_laws import DisruptionLaws
 from tests.simulation.drain_laws import DrainLaws
+from tests.simulation.list_laws import ListLaws
 from tests.simulation.machine import Process
 from tests.simulation.move_laws import MoveLaws
 from tests.simulation.peer_laws import PeerLaws
+from tests.simulation.rollout_laws import RolloutLaws
 from tests.simulation.service_laws import ServiceLaws
 from tests.simulation.spare_laws import SpareLaws
 
@@ -60,6 +63,8 @@ class Watcher:
         self.peers = PeerLaws(world)
         self.services = ServiceLaws(world)
         self.disruptions = DisruptionLaws(world)
+        self.rollouts = RolloutLaws(world)
+        self.lists = ListLaws(world)
         self.owners: dict[str, Bundle | NodeService] = {}
         self._commands: set[tuple[str, str]] = set()
         self.kinds: set[str] = set()
@@ -98,6 +103,7 @@ class Watcher:
 
     def _follow_commands(self, notes: Sequence[object]) -> None:
         """Show the laws the commands to agents that this commit has recorded."""
+        commands: list[EffectRecord] = []
         if self.disruptions.needs_reports or any(isinstance(note, EffectDue) for note in notes):
             with self._world.committed() as tx:
                 keys = [tuple(row) for row in tx.execute(_command_keys) if tuple(row) not in self._commands]
@@ -105,6 +111,9 @@ class Watcher:
                 commands = [record for key in keys if (record := effects.find(tx, *key)) is not None]
                 self.disruptions.committed(tx, commands)
         self.disruptions.end_commit()
+        self.rollouts.end_commit(commands)
+        for command in commands:
+            self.lists.ordered(command)
 
     def _moving(self) -> list[tuple[str, str, int]]:
         """The jobs that move, and the number of the phase."""
@@ -148,12 +157,15 @@ class Watcher:
         self.disruptions.written(resource)
         match resource:
             case Bundle() | NodeService():
+                self.rollouts.owner_written(self.owners.get(resource.uid), resource)
                 self.owners[resource.uid] = resource
             case Job():
                 before, self.jobs[resource.uid] = self.jobs.get(resource.uid), resource
                 self.peers.written(before, resource)
                 self.moves.written(resource)
                 self.disruptions.job_written(before, resource)
+                self.rollouts.job_written(before, resource)
+                self.lists.job_written(before, resource)
                 self._check_observed_spec(resource)
                 self._check_completion(before, resource)
                 made = resource.status.restarts
@@ -301,6 +313,8 @@ class Watcher:
             self._check_instances()
             if self._world.calm() > CHECK_SECONDS:
                 self._world.final_checks.check_waiting_jobs()
+            if self._world.calm() > BACK_SECONDS:
+                self.drains.check_timeouts()
             looks += 1
             if looks % 5 == 0 and self._world.calm() > LATE_SECONDS:
                 self._check_overdue()

@@ -62,7 +62,7 @@ class Client:
                 self._place(Ref(kind, name, PROJECT), document)
         else:
             for number in range(profile.bundles):
-                self.put(f"b{number}", self._bundle())
+                self._put(f"b{number}", self._bundle())
         if profile.alerts:
             self._place(Ref("alert", "ops", PROJECT), ALERT)
         names, weights = list(profile.operations), list(profile.operations.values())
@@ -83,14 +83,14 @@ class Client:
         return self._last
 
     def _apply(self) -> None:
-        self.put(self._pick_bundle(), self._bundle())
+        self._put(self._pick_bundle(), self._bundle())
 
     def _again(self) -> None:
         name = self._last or self._pick_bundle()
-        self.put(name, self._random.choice([None, self._bundle()]))
+        self._put(name, self._random.choice([None, self._bundle()]))
 
     def _delete(self) -> None:
-        self.put(self._pick_bundle(), None)
+        self._put(self._pick_bundle(), None)
 
     def _reserve(self) -> None:
         """Create, change or delete a reservation for the jobs of a bundle. Some preempt others."""
@@ -119,7 +119,7 @@ class Client:
         for name in (down, up):
             if name not in self.acknowledged:
                 entry = a_job_entry("j0", requirements={"requiredCapacity": 4}, startMode="manual")
-                self.put(name, {"pool": "local", "jobs": [entry]})
+                self._put(name, {"pool": "local", "jobs": [entry]})
         self._turn(down, active=False)
         there_and_back = 2 * self._world.nodes[0].link.up.latency
         self._world.scheduler.sleep(self._random.choice(self._world.profile.stops) + there_and_back)
@@ -133,7 +133,7 @@ class Client:
 
         self.write(turn)
 
-    def put(self, name: str, document: Document | None) -> None:
+    def _put(self, name: str, document: Document | None) -> None:
         ref = Ref("bundle", name, PROJECT)
 
         def apply(tx: Tx) -> str | None:

@@ -204,6 +204,13 @@ class World:
             node.link.restore()
             if not node.up:
                 node.start()
+        self._settle()
+        if self.mix is not None and self.mix.finale is not None:
+            self.mix.finale()
+            self._settle()
+        self._over = True
+
+    def _settle(self) -> None:
         patience = self.scheduler.monotonic + self.profile.settle_seconds
         good = 0
         while good < 2:
@@ -212,8 +219,7 @@ class World:
             good = 0 if problem else good + 1
             if problem and self.scheduler.monotonic > patience:
                 self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problem}")
-                return
-        self._over = True
+                self.scheduler.pause()  # the run ends here
 
     # what nodes and watchers ask
 

@@ -1,0 +1,80 @@
+"""Laws about ready address lists, checked against the files that the simulated processes have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.effect import EffectRecord
+from tests.simulation.disruption_laws import ready_instance
+from tests.simulation.machine import READY_LIST, Process
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+RELOAD_TIMEOUT_SECONDS = 10.0 - 0.002
+
+
+class ListLaws:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._withdrawn_at: dict[str, float] = {}
+        """By instance: when its job stopped calling it ready, or was deleted."""
+
+    def job_written(self, before: Job | None, job: Job) -> None:
+        instance = ready_instance(before)
+        if instance is not None and (job.deleting or instance != ready_instance(job)):
+            self._withdrawn_at.setdefault(instance, self._world.scheduler.now)
+        elif (instance := ready_instance(job)) is not None:
+            self._withdrawn_at.pop(instance, None)
+
+    def ordered(self, command: EffectRecord) -> None:
+        """No instance in a ready list is ordered to stop, except on timeout, eviction or fallback."""
+        job = self._world.watcher.jobs.get(command.uid)
+        if command.kind != "StopJob" or job is None:
+            return
+        instance, now = command.request["instance"], self._world.scheduler.now
+        process = self._process(command.target, instance)
+        if process is None or process.facts.state != "ready" or not process.facts.ports:
+            return
+        for user, listed in self._lists():
+            if not _is_listed_by(job, user):
+                continue
+            if self._address(process) not in listed:
+                self._world.counts["stops after delisting"] += 1
+            elif now - self._withdrawn_at.get(instance, now) >= RELOAD_TIMEOUT_SECONDS:
+                self._world.counts["stops after a reload timeout"] += 1
+            elif self._ready_addresses(user) and not self._world.watcher.drains.evicts(command.target):
+                self._world.fail(f"{job.ref} orders {command.words}, and {user.ref} still lists it: {listed}")
+
+    def leftovers(self) -> Iterator[str]:
+        """Ready lists match readiness."""
+        for user, listed in self._lists():
+            ready = self._ready_addresses(user)
+            if not listed or (ready and sorted(ready) != sorted(listed)):
+                yield f"{user.ref} lists {listed}, and {ready} are ready"
+
+    def _lists(self) -> Iterator[tuple[Job, list[str]]]:
+        """The ready jobs that have a list, each with the addresses in its instance's file."""
+        for job in self._world.watcher.jobs.values():
+            process = self._process(job.status.node, ready_instance(job)) if READY_LIST in job.spec.files else None
+            if process is not None and process.running and not job.deleting:
+                yield job, (process.file(READY_LIST) or "").split()
+
+    def _ready_addresses(self, user: Job) -> list[str]:
+        jobs = (job for job in self._world.watcher.jobs.values() if _is_listed_by(job, user) and not job.deleting)
+        processes = (self._process(job.status.node, ready_instance(job)) for job in jobs)
+        return [self._address(p) for p in processes if p is not None and p.facts.state == "ready" and p.facts.ready]
+
+    def _process(self, node: str | None, instance: str | None) -> Process | None:
+        agent = self._world.find_node(node or "")
+        return None if agent is None else agent.machine.processes.get(instance or "")
+
+    def _address(self, process: Process) -> str:
+        return f"{self._world.node(process.facts.node).inventory.address}:{process.facts.ports[0].partition('/')[0]}"
+
+
+def _is_listed_by(job: Job, user: Job) -> bool:
+    same_replica = (job.owner, job.spec.role) == (user.owner, user.spec.role)
+    return same_replica and job.spec.entry == user.spec.files[READY_LIST].each

@@ -1,0 +1,200 @@
+"""Laws about rollouts: which jobs may receive a new version, and which image digest they start with."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.expansion import run_fingerprint
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import canonical
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import generations, undo_guards
+from tests.simulation.disruption_laws import ready_instance, same_group
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+Owner = Bundle | NodeService
+ROUNDING_SECONDS = 0.002
+
+
+@dataclass(frozen=True)
+class Release:
+    """A job that had a ready instance has received a new version."""
+
+    version: str
+    generation: int
+    """Of its owner."""
+    at: float
+
+
+def version_of(spec: JobSpec) -> str:
+    """Changes with the process and the file texts, but not with a restart, an address or a node service's node."""
+    plain = spec.model_copy(update={"restarted_at": None, "node": None, "files": {}, "member": 1})
+    ports = plain.requirements.model_copy(update={"required_host_ports": ()})
+    process = run_fingerprint(plain.model_copy(update={"requirements": ports}))
+    return canonical({"process": process, "files": {path: file.digest for path, file in spec.files.items()}})
+
+
+class RolloutLaws:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._releases: dict[str, Release] = {}
+        self._released_now: list[Job] = []
+        self._owners_before: dict[str, Owner] = {}
+        """The owners that the current commit writes, as they were before it."""
+        self._pins: dict[tuple[object, ...], str] = {}
+        self._earlier_pins: dict[tuple[object, ...], set[str]] = defaultdict(set)
+
+    def owner_written(self, before: Owner | None, owner: Owner) -> None:
+        if before is None:
+            return
+        self._owners_before.setdefault(owner.uid, before)
+        old, new = before.status.rollout, owner.status.rollout
+        if new.halt is not None and old.halt is None:
+            self._world.counts[f"rollouts halted as {new.halt.reason}"] += 1
+        if new.is_paused and not old.is_paused:
+            self._world.counts["rollouts paused"] += 1
+
+    def job_written(self, before: Job | None, job: Job) -> None:
+        owner = self._world.watcher.owners.get(job.owner or "")
+        if before is None or owner is None or before.generation == job.generation:
+            return
+        version = version_of(job.spec)
+        if version == version_of(before.spec):
+            return
+        self._released_now.append(job)
+        self._releases.pop(job.uid, None)
+        if ready_instance(before) is not None and _is_service(job):
+            self._check_batch(owner, job, version)
+            self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
+
+    def _check_batch(self, owner: Owner, job: Job, version: str) -> None:
+        """A ready job receives a version only while its batch has room, and after the first batch has passed."""
+        self._world.counts["releases"] += 1
+        update, now = owner.spec.update, self._world.scheduler.now
+        earlier = {
+            other.uid: (other, release)
+            for other in self._world.watcher.jobs.values()
+            if (release := self._releases.get(other.uid)) is not None and release.version == version
+            if same_group(job, other) and _is_service(other) and not other.deleting
+            if not other.spec.node_service or self._world.watcher.is_heard(other.spec.job_name)
+        }.values()
+        if owner.status.rollout.promoted and owner.status.observed_generation == owner.generation:
+            return
+        current = [release for _, release in earlier if release.generation == owner.generation]
+        if update.canary and len(current) >= update.canary and not self._is_undo(owner):
+            self._world.fail(f"{job.ref} changes after {len(current)} canaries, without a promotion")
+        if isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce":
+            return
+        unready = [other.name for other, _ in earlier if not _is_ready_with_spec(other)]
+        if len(unready) >= update.max_unavailable:
+            self._world.fail(f"{job.ref} receives a version with which {unready} are not ready")
+        waited = now - min((release.at for release in current), default=now)
+        if 0 < waited < (update.min_ready_seconds or 0) - ROUNDING_SECONDS:
+            self._world.fail(f"{job.ref} changes {waited:.1f} s after the first batch, before minReadySeconds")
+
+    def _is_undo(self, owner: Owner) -> bool:
+        with self._world.committed() as tx:
+            return any(old.number == owner.generation and old.repeats for old in generations.of(tx, owner.uid))
+
+    def end_commit(self, commands: list[EffectRecord]) -> None:
+        for job in self._released_now:
+            self._check_halt(job)
+        for command in commands:
+            if command.kind in ("StartJob", "PrepareJob"):
+                self._check_digest(command)
+        for uid in self._owners_before:
+            self._follow_pins(self._world.watcher.owners[uid])
+        self._released_now.clear()
+        self._owners_before.clear()
+
+    def _check_halt(self, job: Job) -> None:
+        """A halted rollout releases its version to no existing job."""
+        owner = self._world.watcher.owners[job.owner or ""]
+        before, after = self._owners_before.get(owner.uid, owner).status.rollout, owner.status.rollout
+        if before.halt is not None and after.halt is not None and before.target == after.target:
+            self._world.fail(f"{job.ref} receives a new version, although {owner.ref} is halted: {after.halt.message}")
+
+    # image digests
+
+    def _follow_pins(self, owner: Owner) -> None:
+        """A version keeps its digest, and an undo restores a digest that the version has had."""
+        if not isinstance(owner, Bundle) or owner.status.observed_generation != owner.generation:
+            return
+        entries = {entry.job_name: entry for entry in owner.spec.jobs}
+        for pin in owner.status.images:
+            key = _pin_key(owner.uid, entries[pin.entry], owner.spec.restarted_at)
+            if pin.restarted_at != owner.spec.restarted_at:
+                self._pins.pop(key, None)  # the entry's only job was restarted
+            elif pin.digest != self._pins.get(key):
+                self._repin(owner, key, pin.digest)
+
+    def _repin(self, owner: Bundle, key: tuple[object, ...], digest: str | None) -> None:
+        known, before = self._earlier_pins[key], self._owners_before[owner.uid]
+        if key in self._pins and before.status.observed_generation == owner.generation:
+            self._world.fail(f"{owner.ref} had pinned {self._pins[key]}, and now has {digest}")
+        if known and digest not in known and self._is_undo(owner):
+            self._world.fail(f"{owner.ref} is undone to {digest}, and that version ran {sorted(known)}")
+        if digest is None:
+            del self._pins[key]
+        else:
+            self._pins[key] = digest
+            known.add(digest)
+
+    def _check_digest(self, command: EffectRecord) -> None:
+        """Starts after a pin use that digest."""
+        job = self._world.watcher.jobs.get(command.uid)
+        if job is None or job.spec.image is None:
+            return
+        pinned = self._pins.get(_pin_key(job.owner or "", job.spec, job.spec.restarted_at))
+        if pinned is not None:
+            self._world.counts["starts with a pinned digest"] += 1
+            if (requested := command.request.get("imageDigest")) != pinned:
+                self._world.fail(f"{job.ref} starts with the digest {requested}, and its version has {pinned}")
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        """Every rollout is done, halted or paused, and every undo has been decided."""
+        for owner in self._world.watcher.owners.values():
+            rollout = owner.status.rollout
+            jobs = [job for job in self._world.watcher.jobs.values() if job.owner == owner.uid]
+            if not jobs or rollout.halt is not None or rollout.is_paused:
+                continue
+            if rollout.is_active and owner.spec.update.ready_timeout_seconds is not None:
+                yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"
+            if not rollout.is_active and self._world.mix is not None:
+                yield from (f"{job.ref} has missed a completed rollout" for job in jobs if _is_outdated(owner, job))
+        for guard in undo_guards.list_open(tx):
+            if not any(self._world.watcher.owners[member.uid].status.rollout.is_paused for member in guard.members):
+                yield f"the undo guard {guard.id} is still open"
+
+
+def _is_service(job: Job) -> bool:
+    return job.spec.active and job.spec.schedule is None and not job.spec.runs_to_completion
+
+
+def _is_ready_with_spec(job: Job) -> bool:
+    ready, deferred = conditions.find(job.status.conditions, "Ready"), job.status.deferred
+    current = job.status.observed_generation == job.generation and (deferred is None or deferred.cause == "move")
+    return current and ready is not None and ready.status == "True"
+
+
+def _is_outdated(owner: Owner, job: Job) -> bool:
+    if isinstance(owner, NodeService):
+        return job.spec.parameters != owner.spec.job.parameters
+    entry = next(entry for entry in owner.spec.jobs if entry.job_name == job.spec.entry)
+    return (job.spec.parameters, job.spec.image) != (entry.parameters, entry.image)
+
+
+def _pin_key(owner: str, work: JobEntry | JobSpec, restarted_at: float | None) -> tuple[object, ...]:
+    """Identifies a version by the fields that features.py changes."""
+    fields = (work.image, canonical(work.parameters), bool(work.secret_env), work.requirements.required_capacity)
+    return owner, *fields, restarted_at

@@ -1,0 +1,49 @@
+"""Runs the server's undo on the virtual clock. The real `UndoWatcher` is an asyncio task around the same functions."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from rmctl.api.http.operations.undo import Wish, undo_all
+from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
+from rmctl.api.http.operations.undo_watcher import _refuse, settle
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.services import Caller
+from rmctl.resources.names import Ref
+from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import undo_guards
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+CALLER = Caller("operator")
+OPTIONS = WriteOptions("rmctl", caller=CALLER)
+POLL_SECONDS = 1.0
+
+
+def undo(ref: Ref, tx: Tx) -> None:
+    """`rmctl undo`, which is refused if no earlier generation became ready."""
+    with suppress(Problem):
+        tx.attempt(lambda part: undo_all(part, [Wish(ref)], OPTIONS, CALLER))
+
+
+def watch_guards(world: World) -> None:
+    while True:
+        world.scheduler.sleep(POLL_SECONDS)
+        with world.committed() as tx:
+            due = [guard.id for guard in undo_guards.list_open(tx) if not isinstance(verdict_of(tx, guard), Wait)]
+        for guard_id in due:
+            if state := world.client.write(partial(_settle, guard_id)):
+                world.counts[f"undo guards {state if isinstance(state, str) else 'unanswered'}"] += 1
+
+
+def _settle(guard_id: str, tx: Tx) -> str | None:
+    try:
+        tx.attempt(partial(settle, guard_id=guard_id, options=OPTIONS))
+    except Problem as problem:
+        _refuse(tx, guard_id, problem.message)
+    guard = undo_guards.find(tx, guard_id)
+    return None if guard is None or guard.outcome is None else guard.outcome.state
