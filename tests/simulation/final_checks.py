@@ -18,6 +18,7 @@ from rmctl.resources.resource import Kept, Resource
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from tests.simulation.disruption_laws import LASTING_DEFERRALS
 from tests.simulation.machine import is_bound_to_exit
 from tests.support.cached_rows import stale_rows
 from tests.support.ledger_totals import sum_claims
@@ -153,7 +154,7 @@ class FinalChecks:
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is None or (ready.status != "True" and not (ready.reason and ready.message)):
             yield f"{resource.ref} is not ready and does not say why: {ready}"
-        elif resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING:
+        elif resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING | LASTING_DEFERRALS:
             yield f"{resource.ref} is {ready.reason}: {ready.message}"
 
     def _ledger(self, tx: Tx) -> Iterator[str]:

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 BUNDLE = Ref("bundle", "b0", "default")
 SERVICE = Ref("node-service", "s0")
-ACTION_KINDS = 3
 STARTUP_SECONDS = 4.0
 READY_TIMEOUT_SECONDS = 25
 FINAL_DRAIN_SECONDS = 90
@@ -65,9 +64,7 @@ class Mix:
             self.apply_service()
         world.scheduler.sleep(STARTUP_SECONDS)
         possible = [action for action in ACTIONS if action.fits(self.traits)]
-        actions = world.random.choices(possible, [action.weight for action in possible], k=ACTION_KINDS)
-        actions += world.random.choices(actions, k=world.profile.changes - ACTION_KINDS)
-        for action in actions:
+        for action in world.random.choices(possible, [action.weight for action in possible], k=world.profile.changes):
             self._use(action)
             world.scheduler.sleep(self.pick(*world.profile.pauses))
 

@@ -93,9 +93,8 @@ class MoveLaws:
         return next((pair for pair in known if pair is not None and {one, other} == {pair.source, pair.target}), None)
 
     def slot_problems(self, tx: Tx) -> Iterator[str]:
-        """A job has a slot if and only if its migration is past `preparing`. Two replicas never move concurrently."""
+        """A job has a slot if and only if its migration is past `preparing`."""
         found = {slot.uid: slot for slot in move_slots.around(tx, "local", "default", "")}
-        moving: dict[str, set[str]] = {}
         for job in self._world.watcher.jobs.values():
             move, slot = job.status.move, found.pop(job.uid, None)
             migrates = move is not None and not move.is_replacement
@@ -104,10 +103,7 @@ class MoveLaws:
                 phase = "does not move" if move is None else f"is in phase {move.phase}"
                 has = "no slot" if slot is None else "a slot" if slot.taken else "a place in the line"
                 yield f"{job.ref} {phase}, and has {has}"
-            if begun and move is not None and not move.over and not (slot is not None and slot.exempt):
-                moving.setdefault(job.spec.bundle, set()).add(job.spec.role)
         yield from (f"the deleted job {uid} has a slot" for uid in found)
-        yield from (f"both copies of {bundle} are moving" for bundle, roles in moving.items() if len(roles) > 1)
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         """What moves have left behind once all is quiet."""

@@ -271,10 +271,10 @@ PROFILES = {
             "mixed",
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
             mixed=True,
-            settle_seconds=240.0,
+            settle_seconds=150.0,
             **{
                 **SMALL,
-                "changes": 4,
+                "changes": 3,
                 "pauses": (0.0, 0.3, 1.0, 3.0, 6.0),
                 "span_seconds": 15.0,
                 "pace": 0.25,

@@ -48,6 +48,8 @@ class RolloutLaws:
     def __init__(self, world: World) -> None:
         self._world = world
         self._releases: dict[str, Release] = {}
+        self._ready: set[str] = set()
+        """Jobs whose latest status says that they are ready with their version."""
         self._released_now: list[Job] = []
         self._owners_before: dict[str, Owner] = {}
         """The owners that the current commit writes, as they were before it."""
@@ -66,13 +68,17 @@ class RolloutLaws:
 
     def job_written(self, before: Job | None, job: Job) -> None:
         owner = self._world.watcher.owners.get(job.owner or "")
-        if before is None or owner is None or before.generation == job.generation:
+        if before is None or owner is None:
+            return
+        if before.generation == job.generation:
+            (self._ready.add if _is_ready_with_spec(job) else self._ready.discard)(job.uid)
             return
         version = version_of(job.spec)
         if version == version_of(before.spec):
             return
         self._released_now.append(job)
         self._releases.pop(job.uid, None)
+        self._ready.discard(job.uid)
         if ready_instance(before) is not None and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
@@ -95,7 +101,7 @@ class RolloutLaws:
             self._world.fail(f"{job.ref} changes after {len(current)} canaries, without a promotion")
         if isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce":
             return
-        unready = [other.name for other, _ in earlier if not _is_ready_with_spec(other)]
+        unready = [other.name for other, _ in earlier if other.uid not in self._ready]
         if len(unready) >= update.max_unavailable:
             self._world.fail(f"{job.ref} receives a version with which {unready} are not ready")
         waited = now - min((release.at for release in current), default=now)
