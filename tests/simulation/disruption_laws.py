@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 ROUNDING_SECONDS = 0.002
+DEFAULT_PERMIT_SECONDS = 600.0
 LASTING_DEFERRALS = frozenset({"LastReady", "NoFit", "FilesRefused", "ReplacementFailed"})
 
 
@@ -91,7 +92,12 @@ class DisruptionLaws:
     def _check_budget(self, before: Job, job: Job, permit: Permit) -> None:
         """A new permit neither exceeds `maxUnavailable` nor takes the last ready job, unless it is exempt."""
         owner = self._world.watcher.owners.get(job.owner or "")
-        if owner is None or self._ignores_budget(before, permit, owner):
+        if owner is None:
+            return
+        timeout = owner.spec.update.ready_timeout_seconds or DEFAULT_PERMIT_SECONDS
+        if permit.deadline - permit.since > timeout + ROUNDING_SECONDS:
+            self._world.fail(f"{job.ref} takes a permit for {permit.deadline - permit.since:g} s, not {timeout:g} s")
+        if self._ignores_budget(before, permit, owner):
             return
         mates = job.spec.co_locate_with if permit.cause == "move" else ()
         siblings = [
