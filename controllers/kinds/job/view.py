@@ -164,8 +164,8 @@ def observe(job: Job, reader: Reader) -> JobView:
     vacated = _vacated_nodes(job, own)
     migrations = _migrations(job, reader)
     moves = bool(migrations) or job.status.move is not None
-    if any(row.alive for row in own.instances) and (moves or _is_changing(job)):
-        own = _with_owner(job, own, reader)
+    if any(row.alive for row in own.instances):
+        own = _with_owner(job, own, reader, may_start=moves or _is_changing(job))
     permits = job.spec.node_service and not job.deleting and bool(own.instances) and _is_changing(job)
     return replace(
         own,
@@ -196,14 +196,14 @@ def _is_changing(job: Job) -> bool:
     return job.generation != status.observed_generation or status.deferred is not None or status.disruption is not None
 
 
-def _with_owner(job: Job, view: JobView, reader: Reader) -> JobView:
-    """Add what is needed to decide whether a running instance may be replaced."""
+def _with_owner(job: Job, view: JobView, reader: Reader, *, may_start: bool) -> JobView:
+    """Add what is needed to decide whether a running instance may be replaced. An eviction needs the budget too."""
     name = job.spec.bundle
     owner = reader.find(Ref("node-service", name) if job.spec.node_service else Ref("bundle", name, job.project))
     missing = (
         missing_secret(path, where.secret, where.key)
         for path, where in job.spec.secret_keys()
-        if not reader.has_secret(job.project, where.secret, where.key)
+        if may_start and not reader.has_secret(job.project, where.secret, where.key)
     )
     return replace(
         view,
