@@ -107,6 +107,8 @@ class DisruptionLaws:
             if other.spec.role != job.spec.role or other.spec.job_name not in mates
         ]
         holders = [other for other in siblings if other.status.disruption is not None]
+        if job.spec.node_service:  # a node that the service is leaving does not need it any more
+            holders = [other for other in holders if not other.deleting]
         takes = f"{job.ref} takes a permit for {permit.cause}"
         if other_replica := [other.name for other in holders if other.spec.role != job.spec.role]:
             self._world.fail(f"{takes} while {other_replica} of the other replica hold one")
