@@ -79,7 +79,7 @@ class RolloutLaws:
         self._released_now.append(job)
         self._releases.pop(job.uid, None)
         self._ready.discard(job.uid)
-        if ready_instance(before) is not None and _is_service(job):
+        if ready_instance(before) is not None and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
 

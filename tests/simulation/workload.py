@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 PROJECT = "default"
 TEMPLATES = ("encode", "mux")
 ANSWER_SECONDS = 30.0
+READY_TIMEOUT_SECONDS = 60
+"""Well within `settle_seconds`: an unschedulable job holds its permit, and delays its rollout, for this long."""
 INITIAL: dict[tuple[str, str], Document] = {
     ("reservation", "short"): {"pool": "local", "amounts": {"vcpuMilli": 100}, "durationSeconds": 90},
     ("reservation", "held"): {"pool": "local", "amounts": {"vcpuMilli": 1500}, "durationSeconds": 150, "holder": "b0"},
@@ -178,10 +180,10 @@ class Client:
             jobs[1][pick(["coLocateWith", "separateFrom"])] = ["j0"]
         if profile.counts:
             self._connect(jobs)
-        more: Document = {}
+        more: Document = {"update": {"readyTimeoutSeconds": READY_TIMEOUT_SECONDS}}
         if self._random.random() < profile.copies:
             more["resiliencePolicy"] = {"sameNode": pick(["forbid", "allow"])}
-            more["update"] = {"strategy": pick(["backupFirst", "allAtOnce"]), "readyTimeoutSeconds": 60}
+            more["update"]["strategy"] = pick(["backupFirst", "allAtOnce"])
         return {"pool": "local", "jobs": jobs, **more}
 
     def _connect(self, jobs: list[Document]) -> None:
@@ -306,7 +308,9 @@ class Client:
             "requirements": {"requiredCapacity": pick([0.5, 1])},
             "onDisconnect": pick(["replace", "stop", "hold"]),
         }
-        document = {"pool": "local", "nodes": pick(["", "", "odd"]), "update": {"maxUnavailable": pick([1, 2])}}
+        selector = pick(["", "", "odd"])
+        update = {"maxUnavailable": pick([1, 2]), "readyTimeoutSeconds": READY_TIMEOUT_SECONDS}
+        document = {"pool": "local", "nodes": selector, "update": update}
         deleted = self._random.random() < 0.25
 
         def put(tx: Tx) -> None:
