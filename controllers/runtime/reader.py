@@ -23,6 +23,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, nodes, resources
+from rmctl.store.auth import secrets
 from rmctl.store.capacity import device_bookings, ledger, move_slots
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
@@ -121,6 +122,9 @@ class SnapshotReader:
 
     def problems(self, project: str | None) -> Sequence[Problem]:
         return self._fleet.problems.list(self._tx, project)
+
+    def has_secret(self, project: str, name: str, key: str) -> bool:
+        return secrets.contains(self._tx, project, name, key)
 
     def scheduling(self) -> Scheduling:
         return self._fleet.scheduling
