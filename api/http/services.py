@@ -81,8 +81,8 @@ ServicePlanner = Callable[[Tx, NodeService, PlannedFleet], Sequence[Preview]]
 """The job of a node service on each of its nodes."""
 Replayer = Callable[[Tx, int], Replay | None]
 """Replays a placement decision, by the id of its event."""
-DrainPlanner = Callable[[Tx, Sequence[str], DrainSpec], Sequence[Document]]
-"""(transaction, nodes, spec) to what a drain would do with each job of these nodes."""
+DrainPlanner = Callable[[Tx, Sequence[str], DrainSpec], Document]
+"""(transaction, nodes, spec) to what a drain would do with each job of these nodes: {jobs, warnings}."""
 SparePlanner = Callable[[Tx, SparePool, PlannedFleet], str]
 """Adds the machines that a spare pool would buy. Returns why these are fewer than it lacks, or ""."""
 ReservationPlanner = Callable[[Tx, Reservation, PlannedFleet], Document]
@@ -101,8 +101,8 @@ def _no_replay(_tx: Tx, _event: int) -> Replay | None:
     return None
 
 
-def _no_drain_plan(_tx: Tx, _nodes: Sequence[str], _timeout_ms: DrainSpec) -> Sequence[Document]:
-    return ()
+def _no_drain_plan(_tx: Tx, _nodes: Sequence[str], _spec: DrainSpec) -> Document:
+    return {"jobs": [], "warnings": []}
 
 
 def _no_reservation_plan(_tx: Tx, _reservation: Reservation, _scratch: PlannedFleet) -> Document:

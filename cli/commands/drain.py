@@ -29,6 +29,8 @@ from rmctl.resources.names import JobKey
 
 STRATEGIES = ("stopThenStart", "overlap", "handover")
 CANCELLED = "Cancelled"
+SELF_EXPLANATORY = ("LastReady", "RunningToCompletion")
+"""Obstacles whose reason reads as a sentence about the job, without its status."""
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the drain has ended, and show its progress")]
 
@@ -52,7 +54,7 @@ def drain(
     ] = "",
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit of the drain")] = "10m",
     force: Annotated[
-        bool, typer.Option("--force", help="when the time is up, end the jobs that are left on the node")
+        bool, typer.Option("--force", help="also move the last ready job, and evict the jobs left at the timeout")
     ] = False,
     reason: Annotated[
         str, typer.Option("--reason", metavar="TEXT", help="reason, shown with the node; required with --force")
@@ -74,7 +76,8 @@ def drain(
 ) -> int:
     """Close nodes to new jobs, and move their jobs to other nodes. Exits 8 if jobs are left when the time is up.
 
-    Machines of elastic tiers are terminated once they are empty. `rmctl uncordon` cancels a drain, Ctrl-C does not.
+    Run-to-completion jobs are left to finish. Machines of elastic tiers are terminated once they are empty.
+    `rmctl uncordon` cancels a drain, Ctrl-C does not.
     """
     session: Session = context.obj
     form = session.output("json", "yaml", "name")
@@ -100,9 +103,7 @@ def drain(
         else:
             _print_preview(preview)
         return 0 if all(job["fits"] for job in preview["jobs"]) else NO_PLACE
-    for job in preview["jobs"]:
-        if job.get("warning"):
-            warn(f"{job['job']} {job['warning']}")
+    _warn_of_jobs(preview)
     return _start(session, body, form, wait=wait)
 
 
@@ -212,8 +213,12 @@ def _print_preview(preview: Document) -> None:
     out_lines(lines(rows))
     if not rows:
         out("no jobs would have to move")
+    _warn_of_jobs(preview)
+
+
+def _warn_of_jobs(preview: Document) -> None:
     for job in preview["jobs"]:
-        if job["warning"]:
+        if job.get("warning"):
             warn(f"{job['job']} {job['warning']}")
 
 
@@ -288,11 +293,10 @@ def _has_ended(drain: Document) -> bool:
 def _report(progress: Progress, change: Change) -> None:
     document = change.document
     for job in status(document).get("jobs") or ():
+        line = job["reason"] if job.get("obstacle") in SELF_EXPLANATORY else f"{job['status']}: {job['reason']}"
+        progress.update(str(job["jobId"]), line)
         if job["status"] in ("migrated", "moved", "terminated"):
-            progress.update(str(job["jobId"]), f"{job['status']}: {job['reason']}")
-            progress.finish(str(job["jobId"]), f"{job['status']}: {job['reason']}")
-        else:
-            progress.update(str(job["jobId"]), f"{job['status']}: {job['reason']}")
+            progress.finish(str(job["jobId"]), line)
     state = ready(document)
     if state.message:
         progress.update(f"drain/{metadata(document)['name']}", state.message)

@@ -73,7 +73,7 @@ def delete(
     name: Name,
     key: Annotated[str, typer.Argument(metavar="[KEY]", help="key to delete [default: all]")] = "",
 ) -> int:
-    """Delete a secret, or one key of it. Running jobs keep the value."""
+    """Delete a secret, or one key of it. Running jobs keep the value, but cannot restart or move without it."""
     session: Session = context.obj
     form = session.output("json")
     answer = session.client.send("DELETE", _path(session, name, key))

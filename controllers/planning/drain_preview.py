@@ -2,24 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import NamedTuple
 
-from rmctl.controllers.kinds.drain.jobs import JobSeen, waits_for_copy
+from rmctl.controllers import disruption
+from rmctl.controllers.disruption import Urgency
+from rmctl.controllers.kinds.drain import report
+from rmctl.controllers.kinds.drain.jobs import JobSeen, name_of
+from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, ask, find_obstacles
 from rmctl.controllers.kinds.drain.places import Place, find_places
-from rmctl.controllers.kinds.drain.view import in_order, read_plans, see_job
-from rmctl.controllers.kinds.drain.windows import opens_at
+from rmctl.controllers.kinds.drain.view import read_plans, see_jobs
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.drain import DrainSpec
+from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import Ref, people
+from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx
+
+CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
+    "NoFit": "no other node fits",
+    "Pinned": "bound to a drained node",
+    "NoSecret": "a secret is missing",
+}
+"""The obstacles that remain after an eviction."""
 
 
 @dataclass(frozen=True)
@@ -32,94 +43,148 @@ class DrainedJobPreview:
     target: str | None = None
     reason: str = ""
     fits: bool = True
-    """False if the job has to move and has no place."""
+    """False if the job has to move, and cannot."""
     warning: str = ""
-
-    def document(self) -> Document:
-        return asdict(self)
+    obstacle: ObstacleReason | None = None
 
 
-class Obstacle(NamedTuple):
-    """Why a job does not move now, and a warning if it will not move before the drain ends."""
+@dataclass(frozen=True)
+class _Planned:
+    seen: JobSeen
+    terms: Terms
+    preview: DrainedJobPreview
 
-    reason: str = ""
-    warning: str = ""
 
+def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -> Document:
+    """`jobs` are those of all these nodes, planned one after the other as if all of the nodes were closed.
 
-def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -> tuple[Document, ...]:
-    """The jobs of all these nodes, planned one after the other as if all of the nodes were closed."""
+    `warnings` name the outages that force would cause, and the reservations that would stay behind.
+    """
     with fleet.planning():
         reader = SnapshotReader(tx, fleet, 0.0)
-        seen = {
-            name: in_order([see_job(ref, reader) for ref in _jobs_on(name, reader)], reader)
-            for name in dict.fromkeys(nodes)
-        }
-        moving = [one.job for name, found in seen.items() for one in found if one.job and one.needs_place(name)]
+        terms = {name: _terms(name, spec, reader) for name in nodes}
+        owners = {name: sorted({c.owner for c in reader.allocations(node=name) if not c.service}) for name in terms}
+        jobs = {name: see_jobs([ref for ref in owners[name] if ref.kind == "job"], (), reader) for name in terms}
+        obstacles = {ref: why for name in terms for ref, why in find_obstacles(jobs[name], terms[name]).items()}
+        moving = [
+            seen.job
+            for name in terms
+            for seen in jobs[name]
+            if seen.job and seen.needs_place(name) and seen.ref not in obstacles
+        ]
         plans = replace(read_plans(moving, reader), fleet=fleet.view.copy())
-        waits = {name: _obstacle(name, reader, spec.timeout_ms, force=spec.force) for name in seen}
-    places = find_places(moving, plans, tuple(seen), tx.now)
-    return tuple(
-        _preview(
-            name, one, places.get(one.ref), spec.timeout_ms, waits[name] if waits[name].reason else _copy(spec, one)
-        ).document()
-        for name, found in seen.items()
-        for one in found
-    )
+        staying = [warning for name in terms for warning in _reservation_warnings(name, owners[name], reader)]
+    places = find_places(moving, plans, tuple(terms), tx.now)
+    planned = [
+        _Planned(seen, terms[name], _preview(seen, terms[name], places.get(seen.ref), obstacles.get(seen.ref)))
+        for name in terms
+        for seen in jobs[name]
+    ]
+    return {
+        "jobs": [asdict(job.preview) for job in planned],
+        "warnings": [*(_outage_warnings(planned) if spec.force else ()), *staying],
+    }
 
 
-def _obstacle(name: str, reader: SnapshotReader, timeout_ms: int, *, force: bool) -> Obstacle:
-    """Why no job of the node would move now, wherever there is room."""
+def _terms(name: str, spec: DrainSpec, reader: SnapshotReader) -> Terms:
     node = reader.find(Ref("node", name))
-    if isinstance(node, Node) and node.status.phase in ("silent", "lost"):
-        return Obstacle(f"{name} is {node.status.phase}: the job starts elsewhere by its rule onDisconnect")
     pool = None if node is None else reader.find(Ref("pool", node.spec.pool))
-    if not isinstance(pool, Pool) or force:
-        return Obstacle()
-    opening = opens_at(pool.spec.disruption.windows, reader.now)
-    if opening is None:
-        return Obstacle()
-    reason = f"waits until {rfc3339(opening)}, when pool {pool.name} allows moves; --force does not wait"
-    late = opening > reader.now + timeout_ms / 1000
-    return Obstacle(
-        reason, f"stays: the drain ends before {rfc3339(opening)}, when pool {pool.name} allows moves" if late else ""
+    return Terms(
+        spec.model_copy(update={"node": name}),
+        Urgency.FORCED if spec.force else Urgency.NORMAL,
+        spec.timeout_ms / 1000,
+        node if isinstance(node, Node) else None,
+        pool if isinstance(pool, Pool) else None,
+        reader.now,
     )
 
 
-def _copy(spec: DrainSpec, seen: JobSeen) -> Obstacle:
-    return Obstacle("" if spec.force else waits_for_copy(spec, seen))
+def _reservation_warnings(node: str, owners: Sequence[Ref], reader: SnapshotReader) -> Iterator[str]:
+    for ref in owners:
+        if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation):
+            yield f"{ref} stays on {node} and {report.staying(reservation).reason}"
 
 
-def _jobs_on(node: str, reader: SnapshotReader) -> list[Ref]:
-    claims = (claim for claim in reader.allocations(node=node) if not claim.service)
-    return sorted({claim.owner for claim in claims if claim.owner.kind == "job"})
-
-
-def _preview(node: str, seen: JobSeen, place: Place | None, timeout_ms: int, obstacle: Obstacle) -> DrainedJobPreview:
-    found = DrainedJobPreview(node, people(seen.ref.name), seen.ref.project)
-    if place is not None and obstacle.reason:
-        return replace(found, reason=obstacle.reason, fits=False, warning=obstacle.warning)
+def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacle | None) -> DrainedJobPreview:
+    node = terms.spec.node
+    preview = DrainedJobPreview(node, name_of(seen), seen.ref.project)
+    if obstacle is not None:
+        return replace(
+            preview,
+            reason=obstacle.message,
+            fits=obstacle.reason == "RunningToCompletion",
+            warning=_obstacle_warning(seen, terms, obstacle),
+            obstacle=obstacle.reason,
+        )
     if place is not None:
         return replace(
-            found,
+            preview,
             target=place.node,
             reason=place.reason,
             fits=place.node is not None,
-            warning=_grace_warning(seen, timeout_ms),
+            warning=_grace_warning(seen, terms),
+            obstacle="NoFit" if place.node is None else None,
         )
     move = seen.under_way
     if move is not None and move.status.target_node not in (None, node):
-        return replace(found, target=move.status.target_node, reason=f"moves already, by {move.ref}")
+        return replace(preview, target=move.status.target_node, reason=f"moves already, by {move.ref}")
     if seen.job is None or seen.job.deleting:
-        return replace(found, reason="is being deleted")
+        return replace(preview, reason="is being deleted")
     if not seen.job.spec.active:
-        return replace(found, reason="ends: it was stopped with `rmctl stop`, and is not started elsewhere")
-    return replace(found, reason="does not run, and starts elsewhere")
+        return replace(preview, reason="ends: it was stopped with `rmctl stop`, and is not started elsewhere")
+    return replace(preview, reason="does not run, and starts elsewhere")
 
 
-def _grace_warning(seen: JobSeen, timeout_ms: int) -> str:
+def _obstacle_warning(seen: JobSeen, terms: Terms, obstacle: Obstacle) -> str:
+    """What the timeout will do to a job that is waiting."""
+    if obstacle.reason == "RunningToCompletion" and terms.forced:
+        when = (
+            f" if it is still running after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
+        )
+        then = "is not repeated" if seen.is_dropped_by_eviction else "starts over"
+        return f"is running to completion: it is evicted{when}, and {then}"
+    opening = terms.opening if obstacle.reason == "OutsideWindow" else None
+    if opening is not None and terms.pool is not None and opening > terms.now + terms.timeout_seconds:
+        return f"stays: the drain ends before {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
+    return ""
+
+
+def _grace_warning(seen: JobSeen, terms: Terms) -> str:
     """A job that may need longer to stop than the drain lasts."""
     grace = 0.0 if seen.job is None else float(seen.job.spec.stop_grace_seconds)
-    if grace * 1000 <= timeout_ms:
+    if grace <= terms.timeout_seconds:
         return ""
-    lasts = f"longer than the drain, which ends after {format_duration(timeout_ms / 1000)}"
+    lasts = f"longer than the drain, which ends after {format_duration(terms.timeout_seconds)}"
     return f"may take {format_duration(grace)} to stop (stopGraceSeconds), {lasts}"
+
+
+def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
+    """One warning per cause, which names the entries that a forced drain leaves without a ready job."""
+    by_uid = {job.seen.job.uid: job for job in planned if job.seen.job is not None}
+    entries: dict[str, dict[str, None]] = {}
+    for drained in planned:
+        job = drained.seen.job
+        if job is None or not job.spec.active or job.spec.runs_to_completion or not disruption.is_serving(job):
+            continue
+        outage = _outage(drained, job, by_uid)
+        if outage:
+            project = "" if job.project == "default" else f" in project {job.project}"
+            entries.setdefault(outage, {})[f"{job.spec.bundle}/{job.spec.entry}{project}"] = None
+    for outage, names in entries.items():
+        yield f"no job of {report.named(list(names))} will be {outage}"
+
+
+def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str:
+    """How the job's entry becomes unavailable, as the end of "no job will be …"; empty if it does not."""
+    peers = disruption.peers_of(job, drained.seen.siblings, with_stopped=True)
+    serving = [job, *filter(disruption.is_serving, peers)]
+    if any(member.uid not in planned for member in serving):
+        return ""
+    if all(planned[member.uid].preview.obstacle in CANNOT_RESTART for member in serving):
+        return f"running: {CANNOT_RESTART[drained.preview.obstacle]}"
+    if peers and not drained.terms.timeout_seconds:
+        return "ready until one has restarted elsewhere"
+    answer = ask(drained.seen, job, drained.terms)
+    if isinstance(answer, disruption.Go) and answer.leaves_none_ready:
+        return "ready while the last ready one moves"
+    return ""

@@ -15,6 +15,17 @@ DRAIN_TIMEOUT_MS = 600_000
 DrainPhase = Literal["migrating", "waiting", "terminating", "done", "partial", "failed"]
 DRAIN_ENDS: frozenset[str] = frozenset({"done", "partial", "failed"})
 DrainJobState = Literal["migrating", "migrated", "moved", "stuck", "terminated"]
+ObstacleReason = Literal[
+    "NoFit",
+    "LastReady",
+    "RunningToCompletion",
+    "Pinned",
+    "CoLocated",
+    "NoSecret",
+    "UpdateBlocked",
+    "OutsideWindow",
+    "NodeSilent",
+]
 
 
 DRAIN_LABEL = "rmctl/drain"
@@ -69,6 +80,11 @@ class DrainedJob(Frozen):
     """The name of the job's migration."""
     reason: str = ""
     """Details of the status, such as why the job is stuck."""
+    obstacle: ObstacleReason | None = None
+    """What a stuck job is waiting for. `NoFit`: capacity elsewhere. `LastReady`: another job of its entry to become
+    ready. `RunningToCompletion`: the end of a run. `Pinned`: its volumes or its `node` bind it. `CoLocated`: a job that
+    must share its node. `NoSecret`: a secret key. `UpdateBlocked`: its own update. `OutsideWindow`: the pool's next
+    window. `NodeSilent`: the node. Unset after a failed move."""
 
 
 class StayingReservation(Frozen):
@@ -127,6 +143,11 @@ class DrainStatus(Status):
     @property
     def over(self) -> bool:
         return self.phase in DRAIN_ENDS or self.cancelled
+
+    @property
+    def force_helps(self) -> bool:
+        """False if force would stop a job that cannot start again, on this node or any other."""
+        return all(job.obstacle != "NoSecret" for job in self.jobs)
 
 
 class Drain(Resource[DrainSpec, DrainStatus]):

@@ -201,5 +201,6 @@ def drain_steps(drain: Drain) -> tuple[str, ...]:
     """For a drain that cannot go on: both ways out."""
     node, status = drain.spec.node, drain.status
     if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
-        return (f"rmctl drain {node} --force --reason TEXT", f"rmctl uncordon {node}")
+        first = f"rmctl drain {node} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
+        return (first, f"rmctl uncordon {node}")
     return (f"rmctl uncordon {node}",) if status.over else (f"rmctl get {drain.ref} -w",)

@@ -52,8 +52,7 @@ class DrainRoutes:
 
         def preview(tx: Tx) -> Document:
             _check_nodes(tx, nodes)
-            jobs = self._services.foresee_drain(tx, nodes, spec)
-            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", "jobs": list(jobs)}
+            return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **self._services.foresee_drain(tx, nodes, spec)}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             _check_nodes(tx, nodes)
@@ -61,7 +60,8 @@ class DrainRoutes:
             return {"kind": "DrainRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
         if dry_run:
-            return messages.json_response(await self._threads.read(preview))
+            previewed = await self._threads.read(preview)
+            return messages.json_response(previewed, warnings=previewed["warnings"])
         answer, warnings = await self._threads.write(drain)
         return messages.json_response(answer, 202, warnings=warnings)
 

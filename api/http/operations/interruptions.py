@@ -13,9 +13,11 @@ from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request, not_found
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.server_pause import pause_warnings
+from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.interruption import InterruptionSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid, parse
@@ -31,7 +33,8 @@ MAX_SECONDS = 366 * 86_400
 class InterruptionRoutes:
     """The route of `rmctl interrupt`."""
 
-    def __init__(self, threads: Threads) -> None:
+    def __init__(self, services: Services, threads: Threads) -> None:
+        self._services = services
         self._threads = threads
 
     def routes(self) -> list[Route]:
@@ -53,8 +56,16 @@ class InterruptionRoutes:
             items = [_interrupt(tx, node, {**document, **deadline}, by) for node in nodes]
             return {"kind": "InterruptionRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
+        def foresee(tx: Tx) -> list[str]:
+            """A recommendation may not drain at all, so only an interruption is previewed."""
+            if spec.kind != "spot-interruption":
+                return []
+            drain = DrainSpec(node=nodes[0], force=True, reason=spec.kind, strategies=spec.strategies)
+            return list(self._services.foresee_drain(tx, nodes, drain)["warnings"])
+
+        outages = await self._threads.read(foresee)
         answer, warnings = await self._threads.write(interrupt)
-        return messages.json_response(answer, 202, warnings=warnings)
+        return messages.json_response(answer, 202, warnings=(*warnings, *outages))
 
 
 def _read_seconds(body: Document) -> float | None:

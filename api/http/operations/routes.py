@@ -24,7 +24,7 @@ def routes(services: Services, threads: Threads) -> list[Route]:
     return [
         *ReconcileRoutes(threads).routes(),
         *UndoRoutes(services, threads).routes(),
-        *InterruptionRoutes(threads).routes(),
+        *InterruptionRoutes(services, threads).routes(),
         *HoldRoutes(services, threads).routes(),
         *DrainRoutes(services, threads).routes(),
         *EffectRoutes(threads).routes(),

@@ -26,6 +26,7 @@ from rmctl.store.db.transaction import Tx
 
 KEY = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9_])?", re.ASCII)
 MAX_VALUE_BYTES = 64 * 1024
+MAX_NAMED_JOBS = 5
 BASE = f"{ROOT}/namespaces/{{project}}/secrets"
 
 
@@ -79,21 +80,21 @@ class SecretRoutes:
         files = self._files()
         by = messages.caller(request).name
 
-        def write(tx: Tx) -> Document:
+        def write(tx: Tx) -> tuple[Document, list[str]]:
+            stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
             deleted = secrets.remove(tx, project, name, key)
             if not deleted:
                 raise Problem(404, "NotFound", f'secret "{name}": not found' + (f" with the key {key}" if key else ""))
             audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
-            return {
-                "kind": "Status",
-                "apiVersion": "v1",
-                "status": "Success",
-                "details": {"name": name, "keys": deleted},
-            }
+            users = _users(tx, project)
+            used = {gone: users[name, gone] for gone in sorted({key} if key else stored) if (name, gone) in users}
+            details = {"name": name, "keys": deleted}
+            status = {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
+            return status, [_deletion_warning(name, gone, jobs) for gone, jobs in used.items()]
 
-        response = await self._threads.write(write)
+        response, warnings = await self._threads.write(write)
         await self._threads.run_writing(lambda: files.remove(project, name, key))
-        return messages.json_response(response)
+        return messages.json_response(response, warnings=warnings)
 
     def _files(self) -> SecretFiles:
         if self._services.secrets is None:
@@ -145,6 +146,12 @@ def _secret_document(
     if secret.key not in files.keys(secret.project, secret.name):
         document["missing"] = True
     return document
+
+
+def _deletion_warning(name: str, key: str, users: list[str]) -> str:
+    jobs = list(dict.fromkeys(users))
+    more = f" and {len(jobs) - MAX_NAMED_JOBS} more" if len(jobs) > MAX_NAMED_JOBS else ""
+    return f"{', '.join(jobs[:MAX_NAMED_JOBS])}{more} cannot restart or move until `rmctl secret set {name} {key}`"
 
 
 def _users(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:

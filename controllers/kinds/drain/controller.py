@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
+from rmctl.controllers.disruption import urgency_of_drain
 from rmctl.controllers.kinds.drain import jobs, report
 from rmctl.controllers.kinds.drain.jobs import JobSeen
+from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, find_obstacles
 from rmctl.controllers.kinds.drain.phases import Seen, next_phase
 from rmctl.controllers.kinds.drain.places import Place, find_places
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
-from rmctl.controllers.kinds.drain.windows import opens_at
-from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
-from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainStatus
 from rmctl.resources.names import Ref
 
@@ -76,6 +76,12 @@ class _Watch:
     def ends_jobs(self) -> bool:
         return self.late and self.status.force and self.status.phase not in DRAIN_ENDS
 
+    @property
+    def terms(self) -> Terms:
+        urgency = urgency_of_drain(replace(self.drain, status=self.status), self.now)
+        timeout_seconds = self.status.timeout_ms / 1000
+        return Terms(self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late)
+
 
 def _cancelled(drain: Drain, view: DrainView) -> Decision:
     update = {"cancelled": True, "phase": "partial" if drain.status.phase not in DRAIN_ENDS else drain.status.phase}
@@ -107,18 +113,13 @@ def _with_limits(drain: Drain, now: float) -> DrainStatus:
     )
 
 
-def _opening(view: DrainView, now: float) -> float | None:
-    """When the pool allows moves again; None if it does now."""
-    return None if view.pool is None else opens_at(view.pool.spec.disruption.windows, now)
-
-
 def _entries(watch: _Watch) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
     """The state of each job, and the migrations to create."""
     node = watch.drain.spec.node
     known = {(one.project, one.job_id): one for one in watch.status.jobs}
-    waiting = sorted(
-        (seen for seen in watch.view.jobs if seen.needs_place(node)), key=lambda seen: seen.under_way is None
-    )
+    obstacles = find_obstacles(watch.view.jobs, watch.terms)
+    movable = (seen for seen in watch.view.jobs if seen.needs_place(node) and seen.ref not in obstacles)
+    waiting = sorted(movable, key=lambda seen: seen.under_way is None)
     places: Mapping[Ref, Place] = {}
     if any(seen.under_way is None for seen in waiting) and watch.status.phase not in DRAIN_ENDS:
         reasons = {
@@ -131,7 +132,7 @@ def _entries(watch: _Watch) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
         if not seen.here:
             entries.append(jobs.left_job(seen, node, known.get((seen.ref.project, jobs.name_of(seen)))))
             continue
-        found = _staying_job(watch, seen, places.get(seen.ref))
+        found = _staying_job(watch, seen, places.get(seen.ref), obstacles.get(seen.ref))
         if isinstance(found, Apply):
             migrations.append(found)
             found = jobs.entry(seen, "migrating", "waits for its turn", found.ref.name)
@@ -139,55 +140,32 @@ def _entries(watch: _Watch) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
     return tuple(entries), tuple(migrations)
 
 
-def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None) -> DrainedJob | Apply:
+def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None, obstacle: Obstacle | None) -> DrainedJob | Apply:
     """The entry of a job that is on the node, or the migration that it needs."""
     node, job, move = watch.drain.spec.node, seen.job, seen.under_way
     if job is None or job.deleting:
         return jobs.entry(seen, "stuck", f"is being deleted, and stops on {node}")
     if watch.ends_jobs and not (move is not None and jobs.is_past_returning(move)):
-        return jobs.entry(seen, "terminated", "was still there when the time was up; it starts elsewhere, uncounted")
+        return jobs.evicted_job(seen)
     if move is not None and seen.arrives_at(node):
         return jobs.entry(seen, "stuck", f"arrives from {move.status.source_node}, and then moves on", move.name)
-    silent = _silent(watch)
-    if move is not None and move.status.phase == "pending" and silent:
-        return jobs.entry(seen, "stuck", silent, move.name)
+    if obstacle is not None:
+        return jobs.stuck_job(seen, obstacle.reason, obstacle.message)
+    no_fit = None if place is None or place.node is not None else jobs.stuck_job(seen, "NoFit", place.reason)
     if move is not None:
-        blocked = place is not None and place.node is None
-        return jobs.entry(seen, "stuck", place.reason, move.name) if place and blocked else jobs.moving_job(seen, move)
+        return no_fit or jobs.moving_job(seen, move)
     if job.status.node != node:
         return jobs.entry(seen, "migrating", f"its old instance on {node} still stops")
     if not job.spec.active:
         return jobs.entry(seen, "terminated", "was stopped with `rmctl stop`, and is not started elsewhere")
     if job.status.phase == "backoff":
         return jobs.entry(seen, "migrating", "has ended, and starts elsewhere")
-    reason = _obstacle(watch, seen)
-    if not reason and place is not None and place.node is None:
-        reason = place.reason
-    return jobs.entry(seen, "stuck", reason) if reason else jobs.migration_for(watch.drain, seen)
-
-
-def _silent(watch: _Watch) -> str:
-    """What the jobs wait for if their node is not heard; empty if it is."""
-    node = watch.view.node
-    if node is not None and node.status.phase == "silent":
-        return f"{node.name} is silent: waits until it counts as lost, or for {give_up_node(node.name)}"
-    if node is not None and node.status.phase == "lost":
-        return f"{node.name} is lost: waits for its return, or for {give_up_node(node.name)}"
-    return ""
-
-
-def _obstacle(watch: _Watch, seen: JobSeen) -> str:
-    """Why the job is not moved now, wherever there is room."""
+    if seen.restarts_itself:
+        return jobs.restarting_job(seen, job)
     if watch.status.phase in DRAIN_ENDS:
-        return "was still there when the time was up"
-    silent = _silent(watch)
-    if silent:
-        return silent
-    opening = None if watch.status.force or watch.view.pool is None else _opening(watch.view, watch.now)
-    if opening is not None and watch.view.pool is not None:
-        return f"waits until {rfc3339(opening)}, when pool {watch.view.pool.name} allows moves; --force does not wait"
-    copy = "" if watch.status.force else jobs.waits_for_copy(watch.drain.spec, seen)
-    return copy or jobs.failed_move(watch.drain, seen, watch.now)
+        return jobs.entry(seen, "stuck", "was still there when the time was up")
+    failure = jobs.failed_move(watch.drain, seen, watch.now)
+    return jobs.entry(seen, "stuck", failure) if failure else no_fit or jobs.migration_for(watch.drain, seen)
 
 
 def _seen(watch: _Watch, entries: tuple[DrainedJob, ...]) -> Seen:
@@ -210,8 +188,9 @@ def _seen(watch: _Watch, entries: tuple[DrainedJob, ...]) -> Seen:
 
 
 def _wake(drain: Drain, view: DrainView, status: DrainStatus) -> tuple[Ref, ...]:
-    """The node, whose pass terminates the machine, and the jobs that end without a migration."""
+    """The node, which terminates the machine, the jobs that end without a migration, and the node's reservations."""
     ending = {(one.project, one.job_id) for one in status.jobs if one.status == "terminated" or not one.migration_id}
     found = [seen.ref for seen in view.jobs if seen.here and (seen.ref.project, jobs.name_of(seen)) in ending]
     changed = status.phase != drain.status.phase or drain.status.started is None
-    return (*((Ref("node", drain.spec.node),) if changed or status.phase == "terminating" else ()), *found)
+    node = (Ref("node", drain.spec.node),) if changed or status.phase == "terminating" else ()
+    return (*node, *found, *(reservation.ref for reservation in view.reservations if changed))

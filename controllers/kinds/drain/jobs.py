@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from rmctl.controllers.disruption import Budget
+from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.move_rules import is_past_return
 from rmctl.controllers.runtime.decision import Apply
 from rmctl.resources import conditions
-from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, DrainSpec
+from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
 from rmctl.resources.names import Ref, people
 
@@ -28,8 +31,21 @@ class JobSeen:
     here: bool = True
     """It holds capacity on the node."""
     migrations: Sequence[Migration] = ()
-    copy_down: Ref | None = None
-    """The same job of the other copy, if it is down and will not be ready soon."""
+    siblings: Sequence[Job] = ()
+    """The other jobs of its bundle."""
+    budget: Budget = field(default_factory=Budget)
+    missing_secret: SecretKey | None = None
+    """A key that its next start needs, and that does not exist."""
+
+    @property
+    def restarts_itself(self) -> bool:
+        """Whether it has a new spec. It then restarts on another node, and would abort a migration."""
+        job = self.job
+        return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
+
+    @property
+    def is_dropped_by_eviction(self) -> bool:
+        return self.job is not None and self.job.spec.requirements.on_runtime_failure == "drop"
 
     @property
     def under_way(self) -> Migration | None:
@@ -94,15 +110,21 @@ def entry(seen: JobSeen, status: DrainJobState, reason: str, migration: str | No
     )
 
 
-def waits_for_copy(spec: DrainSpec, seen: JobSeen) -> str:
-    """Why the job must not be interrupted: its other copy is down. Empty if the move leaves no gap."""
-    if seen.job is None or seen.copy_down is None or _strategy(spec, seen.job) != "stopThenStart":
-        return ""
-    return f"waits for {people(seen.copy_down.name)}, the other copy, which is not ready; --force does not wait"
+def stuck_job(seen: JobSeen, obstacle: ObstacleReason, reason: str) -> DrainedJob:
+    move = seen.under_way
+    return entry(seen, "stuck", reason, None if move is None else move.name).model_copy(update={"obstacle": obstacle})
 
 
-def _strategy(spec: DrainSpec, job: Job) -> str:
-    return spec.strategies.get(people(job.name), spec.strategy) or job.spec.migration_strategy
+def evicted_job(seen: JobSeen) -> DrainedJob:
+    dropped = seen.is_dropped_by_eviction
+    then = "is not restarted, since onRuntimeFailure is drop" if dropped else "starts elsewhere, uncounted"
+    return entry(seen, "terminated", f"was still there when the time was up; it {then}")
+
+
+def restarting_job(seen: JobSeen, job: Job) -> DrainedJob:
+    """The entry of a job that leaves through its own update."""
+    deferred = "" if job.status.deferred is None else f": {job.status.deferred.message}"
+    return entry(seen, "migrating", f"is restarting elsewhere with its new spec{deferred}")
 
 
 def failed_move(drain: Drain, seen: JobSeen, now: float) -> str:

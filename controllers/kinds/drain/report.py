@@ -25,13 +25,13 @@ def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: flo
         update={
             "phase": phase,
             "counts": DrainCounts(total=len(status.jobs), moved=left, stuck=stuck),
-            "reservations": tuple(map(_staying, view.reservations)),
+            "reservations": tuple(map(staying, view.reservations)),
             "terminating_since": since if phase == "terminating" else None,
         }
     )
 
 
-def _staying(reservation: Reservation) -> StayingReservation:
+def staying(reservation: Reservation) -> StayingReservation:
     end = reservation.status.end
     until = "" if end is None else f" until {rfc3339(end)}"
     reason = f"keeps its capacity{until}; a drain does not move reservations: `rmctl delete {reservation.ref}` ends it"
@@ -89,7 +89,8 @@ def _done(drain: Drain, view: DrainView) -> str:
     if not view.closed:
         return f"{node.name} was emptied, and takes jobs again"
     left = "has only node services, and takes no jobs" if view.served else "has no jobs, and takes none"
-    return f"{node.name} {left} until `rmctl uncordon {node.name}`"
+    reserved = named([str(reservation.ref) for reservation in view.reservations])
+    return f"{node.name} {left} until `rmctl uncordon {node.name}`" + (reserved and f"; still reserved by {reserved}")
 
 
 def _stuck(status: DrainStatus) -> str:
@@ -100,10 +101,10 @@ def _stuck(status: DrainStatus) -> str:
             reasons.setdefault(one.reason, []).append(one.job_id)
     for kept in status.reservations:
         reasons.setdefault(kept.reason, []).append(f"reservation/{kept.name}")
-    return "; ".join(f"{_named(names)} ({reason})" for reason, names in reasons.items())
+    return "; ".join(f"{named(names)} ({reason})" for reason, names in reasons.items())
 
 
-def _named(names: Sequence[str]) -> str:
+def named(names: Sequence[str]) -> str:
     more = f" and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else ""
     return ", ".join(names[:MOST_NAMED]) + more
 
@@ -111,7 +112,7 @@ def _named(names: Sequence[str]) -> str:
 def _way_out(drain: Drain, status: DrainStatus) -> str:
     node = drain.spec.node
     again = f"`rmctl drain {node}` tries again"
-    if status.phase == "failed":
+    if status.phase == "failed" or not status.force_helps:
         return f"{again}, `rmctl uncordon {node}` opens the node"
     return f"{again}, with `--force --reason TEXT` it ends the jobs that stay; `rmctl uncordon {node}` opens the node"
 
@@ -131,4 +132,4 @@ def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:
 
 
 def _changes(changed: Sequence[DrainedJob]) -> str:
-    return _named([f"{one.job_id} {one.status}" for one in changed])
+    return named([f"{one.job_id} {one.status}" for one in changed])

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
-from rmctl.controllers.move_rules import COMING, is_down
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.placement.filters import DRAINING
@@ -54,7 +54,7 @@ def observe(drain: Drain, reader: Reader) -> DrainView:
     owners = {claim.owner for claim in claims if not claim.service}
     here = {ref for ref in owners if ref.kind == "job"}
     known = {Ref("job", _wire(one.job_id), one.project) for one in drain.status.jobs}
-    jobs = in_order([see_job(ref, reader, here=ref in here) for ref in here | known], reader)
+    jobs = see_jobs(here, known, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
     pool = None if node is None else reader.find(Ref("pool", node.spec.pool))
     return DrainView(
@@ -69,30 +69,48 @@ def observe(drain: Drain, reader: Reader) -> DrainView:
     )
 
 
-def see_job(ref: Ref, reader: Reader, *, here: bool = True) -> JobSeen:
-    job = reader.find(ref)
-    if not isinstance(job, Job):
-        return JobSeen(ref, here=here)
+def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: Reader) -> tuple[JobSeen, ...]:
+    """The jobs on a node and those that have left it. Each bundle is read once."""
+    jobs = {ref: job for ref in {*here, *left} if isinstance(job := reader.find(ref), Job)}
+    names = {(job.project, job.spec.bundle) for job in jobs.values()}
+    bundles = {(project, name): reader.find(Ref("bundle", name, project)) for project, name in names}
+    members = {(project, name): _jobs_of(project, name, reader) for project, name in names}
+
+    def see(ref: Ref) -> JobSeen:
+        job = jobs.get(ref)
+        if job is None:
+            return JobSeen(ref, here=ref in here)
+        if ref not in here:
+            return JobSeen(ref, job, here=False, migrations=_migrations(job, reader))
+        bundle = (job.project, job.spec.bundle)
+        keys = (key for _, key in job.spec.secret_keys())
+        return JobSeen(
+            ref,
+            job,
+            migrations=_migrations(job, reader),
+            siblings=[other for other in members[bundle] if other.uid != job.uid],
+            budget=Budget.of(bundles[bundle]),
+            missing_secret=next((key for key in keys if not reader.has_secret(job.project, key.secret, key.key)), None),
+        )
+
+    return _in_order(map(see, {*here, *left}), bundles)
+
+
+def _jobs_of(project: str, bundle: str, reader: Reader) -> list[Job]:
+    return [job for job in reader.by_label("job", BUNDLE_LABEL, bundle, project) if isinstance(job, Job)]
+
+
+def _migrations(job: Job, reader: Reader) -> tuple[Migration, ...]:
     found = reader.by_label("migration", JOB_UID_LABEL, job.uid, job.project)
-    migrations = sorted((m for m in found if isinstance(m, Migration)), key=lambda one: (one.created_at, one.name))
-    return JobSeen(ref, job, here, tuple(migrations), _copy_down(job, reader))
+    return tuple(sorted((m for m in found if isinstance(m, Migration)), key=lambda m: (m.created_at, m.name)))
 
 
-def _copy_down(job: Job, reader: Reader) -> Ref | None:
-    found = reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
-    copies = [one for one in found if isinstance(one, Job) and one.spec.job_name == job.spec.job_name]
-    others = (one for one in copies if one.spec.role != job.spec.role)
-    return next((one.ref for one in others if is_down(one) and one.status.phase not in COMING), None)
-
-
-def in_order(jobs: Iterable[JobSeen], reader: Reader) -> tuple[JobSeen, ...]:
+def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], object]) -> tuple[JobSeen, ...]:
     """By project, bundle and role, and within a copy in the order of the bundle's `jobs`."""
-    listed = list(jobs)
-    bundles = {(one.ref.project, one.job.spec.bundle) for one in listed if one.job is not None}
-    order: Mapping[tuple[str, str], list[str]] = {
-        (project, name): [member for entry in found.spec.jobs for member in entry.members]
-        for project, name in bundles
-        if isinstance(found := reader.find(Ref("bundle", name, project)), Bundle)
+    order = {
+        name: [member for entry in bundle.spec.jobs for member in entry.members]
+        for name, bundle in bundles.items()
+        if isinstance(bundle, Bundle)
     }
 
     def place(seen: JobSeen) -> tuple[str, str, int, int, str]:
@@ -103,7 +121,7 @@ def in_order(jobs: Iterable[JobSeen], reader: Reader) -> tuple[JobSeen, ...]:
         at = names.index(key.job) if key.job in names else len(names)
         return (seen.ref.project, key.bundle, ROLES.index(key.role), at, key.job)
 
-    return tuple(sorted(listed, key=place))
+    return tuple(sorted(jobs, key=place))
 
 
 def read_plans(jobs: Iterable[Job], reader: Reader) -> Plans:
@@ -120,8 +138,7 @@ def read_plans(jobs: Iterable[Job], reader: Reader) -> Plans:
 
 
 def _mates(project: str, bundle: str, reader: Reader) -> tuple[Mate, ...]:
-    found = reader.by_label("job", BUNDLE_LABEL, bundle, project)
-    return tuple(Mate(job.ref, job.spec) for job in found if isinstance(job, Job))
+    return tuple(Mate(job.ref, job.spec) for job in _jobs_of(project, bundle, reader))
 
 
 def _refusal(node: Node, reader: Reader) -> str:

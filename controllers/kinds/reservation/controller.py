@@ -213,6 +213,9 @@ def _report_booking(
         jobs = preempting.stopping_jobs(resource, allocations, view.fleet, now)
         if jobs:
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
+    drained = requests.drained_nodes(allocations, view.fleet)
+    if drained:
+        until += f"; no job can use it on {', '.join(drained)} until `rmctl uncordon {' '.join(drained)}`"
     if started:
         ready = condition("Ready", True, "Active", f"is active on {places}{until}")
     else:
@@ -231,6 +234,8 @@ def _report_booking(
         booked_generation=resource.generation,
     )
     next_change = end if started else start
+    if drained:  # an uncordon does not enqueue reservations
+        next_change = now + RETRY_SECONDS if next_change is None else min(next_change, now + RETRY_SECONDS)
     reported = resource.status.phase == "active" and resource.status.booked_generation == resource.generation
     return Decision(
         status,

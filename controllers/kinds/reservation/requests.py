@@ -8,6 +8,7 @@ from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.placement_requests import asks_of_devices
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.placement import Amounts, FleetView, Placed, Request, capability_labels
+from rmctl.placement.filters import DRAINING
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.node import Node
@@ -96,6 +97,11 @@ def is_damaged(allocations: Sequence[Allocation], fleet: FleetView, lost: Collec
         if any(booking.device not in usable for booking in one.devices):
             return True
     return False
+
+
+def drained_nodes(allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:
+    nodes = (fleet.node(name) for name in dict.fromkeys(allocation.node for allocation in allocations))
+    return [node.name for node in nodes if node is not None and DRAINING in node.no_schedule]
 
 
 def held_amounts(one: Allocation) -> Held:

@@ -17,7 +17,8 @@ from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainSpec, DrainStatus
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, MovePhase
+from rmctl.resources.kinds.job import Deferral, Job, JobSpec, JobStatus, MovePhase, Permit
+from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import Abort, Migration, MigrationSpec, MigrationStatus, PhaseTimes
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
@@ -191,7 +192,10 @@ def test_a_reservation_keeps_a_machine_and_is_named() -> None:
         "keeps its capacity until 2026-03-02T12:01:00Z; a drain does not move reservations: "
         "`rmctl delete reservation/night` ends it"
     )
-    assert phase_of(decide(a_drain(), a_view(reservations=(night,)))) == "done"
+    kept = decide(a_drain(), a_view(reservations=(night,)))
+    assert isinstance(kept.status, DrainStatus)
+    assert (kept.status.phase, night.ref in kept.wake) == ("done", True)
+    assert kept.status.reason.endswith("until `rmctl uncordon a`; still reserved by reservation/night")
 
 
 @pytest.mark.req("FA20")
@@ -247,14 +251,108 @@ def test_a_cancelled_drain_is_ready_and_asks_for_nothing() -> None:
     assert decide(after(drain, cancelled), a_view(here(a_job()))).events == ()
 
 
-def test_a_job_whose_other_copy_is_down_stays_unless_the_drain_is_forced_or_leaves_no_gap() -> None:
-    alone = replace(here(a_job()), copy_down=Ref("job", "b.backup.web", "default"))
-    kept = decide(a_drain(), a_view(alone))
-    reason = "waits for b/backup/web, the other copy, which is not ready; --force does not wait"
-    assert (asked(kept), told(kept)) == ([], [("b/primary/web", "stuck", reason)])
-    assert len(asked(decide(a_drain(strategy="overlap"), a_view(alone)))) == 1
-    (forced,) = asked(decide(a_drain(force=True, reason="the disk fails"), a_view(alone)))
+def with_status(job: Job, **fields: Any) -> Job:
+    return replace(job, status=job.status.model_copy(update=fields))
+
+
+def serving(job: Job) -> Job:
+    return with_status(job, instance_id="i", conditions=(conditions.condition("Ready", True, "Running"),))
+
+
+def obstacles(decision: Decision) -> list[str | None]:
+    assert isinstance(decision.status, DrainStatus)
+    return [job.obstacle for job in decision.status.jobs]
+
+
+FORCED = {"force": True, "reason": "the disk fails"}
+WEB, WEB_2 = serving(a_job()), a_job("web-2", node="b", member=2)
+DUMP = serving(a_job("dump", runToCompletion=True, requirements={"onRuntimeFailure": "drop"}))
+
+
+@pytest.mark.parametrize("peer", [WEB_2, replace(WEB_2, spec=WEB.spec.model_copy(update={"role": "backup"}))])
+def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_leaves_no_gap(peer: Job) -> None:
+    view = a_view(replace(here(WEB), siblings=[peer]))
+    kept = decide(a_drain(), view)
+    reason = "is waiting: it is the last ready job, and b/primary/web-2 is not ready; --force does not wait"
+    assert (asked(kept), told(kept), obstacles(kept)) == ([], [("b/primary/web", "stuck", reason)], ["LastReady"])
+    assert len(asked(decide(a_drain(strategy="overlap"), view))) == 1
+    (forced,) = asked(decide(a_drain(**FORCED), view))
     assert (forced["force"], forced["reason"]) == (True, "drain/a: the disk fails")
+
+
+def test_a_move_that_has_become_the_last_ready_job_is_stuck_until_it_has_its_permit() -> None:
+    def state(phase: MovePhase) -> str:
+        seen = replace(here(WEB, a_move(WEB, phase, target_node="b")), siblings=[WEB_2])
+        return told(decide(a_drain(), a_view(seen)))[0][1]
+
+    assert [state("preparing"), state("stoppingSource")] == ["stuck", "migrating"]
+
+
+def test_a_move_is_prepared_while_another_job_holds_the_permit() -> None:
+    permit = Permit(cause="update", since=NOON, deadline=NOON + 600, instance="i")
+    view = a_view(replace(here(WEB), siblings=[with_status(WEB_2, disruption=permit)]))
+    assert len(asked(decide(a_drain(), view))) == 1
+
+
+@pytest.mark.parametrize("spec", [{"runToCompletion": True}, {"schedule": {"cron": "0 3 * * *"}}])
+@pytest.mark.parametrize("active", [True, False])
+def test_a_run_is_left_to_finish_and_takes_no_capacity_elsewhere(spec: dict[str, Any], active: bool) -> None:
+    view = a_view(here(serving(a_job("dump", active=active, **spec))), here(WEB), room=1)
+    decision = decide(a_drain(), view)
+    assert told(decision)[0] == ("b/primary/dump", "stuck", "is running to completion; waiting up to 10m")
+    assert [migration["job"] for migration in asked(decision)] == ["b/primary/web"]
+
+
+def test_a_run_outlasts_a_drain_but_not_a_forced_one() -> None:
+    view = a_view(here(DUMP))
+    late = decide(a_drain(), view, 600.0)
+    assert (phase_of(late), told(late)) == ("partial", [("b/primary/dump", "stuck", "is still running to completion")])
+    hurried = decide(a_drain(**FORCED), view, 599.0)
+    assert (asked(hurried), told(hurried)[0][2]) == (
+        [],
+        "is running to completion; waiting up to 10m, then evicting it",
+    )
+    evicted = decide(a_drain(**FORCED), view, 600.0)
+    reason = "was still there when the time was up; it is not restarted, since onRuntimeFailure is drop"
+    assert (phase_of(evicted), told(evicted)) == ("terminating", [("b/primary/dump", "terminated", reason)])
+    assert DUMP.ref in evicted.wake
+
+
+@pytest.mark.parametrize(
+    ("reason", "state", "text"),
+    [
+        ("Busy", "migrating", "is restarting elsewhere with its new spec: why"),
+        ("NoFit", "stuck", "leaves when it restarts with its new spec, which is waiting: why"),
+    ],
+)
+def test_a_job_with_a_new_spec_gets_no_migration(reason: Any, state: str, text: str) -> None:
+    job = with_status(WEB, run_fingerprint="old", deferred=Deferral(cause="update", reason=reason, message="why"))
+    decision = decide(a_drain(), a_view(here(job)))
+    assert (asked(decision), told(decision)) == ([], [("b/primary/web", state, text)])
+
+
+def test_a_volume_keeps_its_job_and_those_that_must_share_its_node() -> None:
+    db = a_job("db", image="db:1", container={"volumes": {"/var/db": "data"}}, coLocateWith=["web"])
+    db, web = with_status(db, data_node="a"), a_job(coLocateWith=["db"])
+    decision = decide(a_drain(), a_view(replace(here(db), siblings=[web]), replace(here(web), siblings=[db])))
+    assert (asked(decision), [reason for _, _, reason in told(decision)]) == (
+        [],
+        [
+            "is bound to a by its volume data; `rmctl stop b/primary/db --now` stops it and keeps the data",
+            "must share a node with b/primary/db, which cannot move now",
+        ],
+    )
+
+
+def test_a_missing_secret_is_named_and_force_is_not_suggested() -> None:
+    view = a_view(replace(here(WEB), missing_secret=SecretKey(secret="s", key="k")))
+    assert asked(decide(a_drain(), view)) == []
+    status = decide(a_drain(), view, 600.0).status
+    assert isinstance(status, DrainStatus)
+    assert status.conditions[1].message == (
+        "time was up with 0 of 1 job gone from a; left: b/primary/web (cannot start again: secret s has no key k; "
+        "set it with `rmctl secret set s k`). `rmctl drain a` tries again, `rmctl uncordon a` opens the node"
+    )
 
 
 @pytest.mark.req("F253", "F254")
