@@ -106,7 +106,7 @@ def restart(
 ) -> int:
     """Restart bundles or jobs, also failed ones, and run jobs with a schedule now.
 
-    Exits 7 on timeout, 8 as soon as one is stalled.
+    Exits 3 for a job that is running to completion, 7 on timeout, and 8 as soon as one is stalled.
     """
     session: Session = context.obj
     limit = seconds(timeout, "--timeout")

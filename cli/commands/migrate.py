@@ -48,7 +48,7 @@ def migrate(
         bool, typer.Option("--override-reservation", help="allow spare nodes that are reserved for other templates")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="interrupt the job even if its other copy is not ready; needs --reason")
+        bool, typer.Option("--force", help="move the last ready job, or evict a run-to-completion job; needs --reason")
     ] = False,
     reason: Annotated[str, typer.Option(metavar="TEXT", help="reason, shown with the migration")] = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the job has moved")] = True,

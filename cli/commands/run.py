@@ -26,11 +26,12 @@ from rmctl.cli.output.terminal import on_terminal, out, safe_lines, say, warn
 from rmctl.cli.views.wire import Document, metadata, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import ROLES, JobKey
-from rmctl.resources.records.exits import signal_name
+from rmctl.resources.records.exits import legacy_cause, signal_name
 
 JOB_NAME = "run"
 STARTED = ("running", "stopping", "completed", "dropped")
 ENDED = ("completed", "dropped")
+EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_SECONDS = 30.0
 KEPT_MIB = 2048
 """As much output as a node keeps of all jobs by default, so that a slow reader of stdout misses none."""
@@ -64,8 +65,9 @@ def run(
 ) -> int:
     """Run a command on a node, print its output, and exit with its exit code.
 
-    Ctrl-C stops the command. It goes on if the connection is lost. Exits with 128 plus the number of the signal that
-    killed the command, 7 if there is no room for it before --timeout, and 8 if no node can start it.
+    Ctrl-C stops the command. It goes on if the connection is lost, and a drain lets it finish. Exits with 128 plus the
+    number of the signal that killed the command, 7 if there is no room for it before --timeout, and 8 if no node can
+    start it or it is evicted. It is never run twice.
     """
     session: Session = context.obj
     session.output()
@@ -83,6 +85,7 @@ def run(
                 **({"image": image} if image else {}),
                 **({"node": node} if node else {}),
                 "env": _environment(env or ()),
+                "runToCompletion": True,
                 "log": {"keepMiB": KEPT_MIB},
                 "requirements": {"requiredCapacity": cpu, "requiredMemoryMiB": memory, "onRuntimeFailure": "drop"},
             }
@@ -271,12 +274,17 @@ class Output:
 
 def _exit_code(job: Document) -> int:
     last = status(job).get("lastExit") or {}
-    if "out of memory" in last.get("reason", ""):
-        say(f"rmctl: {last['reason']}; --memory sets the limit")
+    cause = last.get("cause") or legacy_cause(last.get("reason", ""), last.get("code"))  # older servers send none
+    if cause in EVICTIONS:
+        raise Stalled(
+            f"the command was evicted before it finished, and is not run again: {last.get('reason') or cause}"
+        )
+    if cause == "outOfMemory":
+        say(f"rmctl: {last.get('reason') or 'out of memory'}; --memory sets the limit")
     if last.get("signal"):
         say(f"rmctl: the command was killed by {signal_name(last['signal'])}")
         return 128 + int(last["signal"])
-    if last.get("code") is None or (last["code"] == 0 and last.get("cause", "exited") != "exited"):
+    if last.get("code") is None or (last["code"] == 0 and cause != "exited"):
         raise Stalled(ready(job).message)
     return int(last["code"])
 

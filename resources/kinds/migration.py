@@ -49,7 +49,8 @@ class MigrationSpec(Spec):
     override_reservation: Bool = False
     """Allow the job to move to an exclusive hot spare that is reserved for other templates."""
     force: Bool = False
-    """Interrupt the job even if its other replica is not ready. Requires `reason`."""
+    """Move the job even if it is the last ready one of its entry, or evict it if it is running to completion. Requires
+    `reason`."""
     reason: Text = ""
     """Why the job is moved."""
     abort: Abort | None = None

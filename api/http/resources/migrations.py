@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.problems import conflict, invalid
+from rmctl.api.http.resources.rules import running_job_problem
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, MigrationSpec
@@ -27,7 +28,7 @@ NO_FIELDS = SystemFields({}, ())
 
 
 def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
-    """Raises a problem if the job does not exist, is stopped or moves already, or if the target cannot be its node."""
+    """Raises a problem if the job does not exist or cannot be moved now, or if the target cannot be its node."""
     spec = MigrationSpec.model_validate(document)
     key = job_key(spec.job)
     job = None if key is None else resources.find(tx, Ref("job", key.wire, ref.project))
@@ -40,6 +41,8 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
         raise invalid(errors, ref)
     if not job.spec.active:
         raise conflict(job.ref, "is stopped, and a stopped job is not moved", hint=f"rmctl start {spec.job}")
+    if not spec.force and (running := running_job_problem(job, "move")):
+        raise running
     found = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
     other = next((one for one in found if not one.status.over), None)
     if other is not None:

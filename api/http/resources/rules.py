@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from copy import deepcopy
-from typing import Any
+from typing import Any, Literal
 
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Problem, conflict, forbidden, stale
 from rmctl.api.http.queries import Validation
+from rmctl.controllers.disruption import is_running_to_completion
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
@@ -103,7 +104,18 @@ def job_write_problem(live: Stored | None, ref: Ref, before: Document, after: Do
             f"belongs to {owner}: only spec.active and spec.restartedAt can be changed, not {path}",
             hint=f"rmctl edit {owner}",
         )
-    return None
+    restarted = ("spec", "restartedAt") in merge.changed(before, after) and after["spec"].get("active") is not False
+    return running_job_problem(live, "restart") if restarted and isinstance(live, Job) else None
+
+
+def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem | None:
+    """The refusal of a restart or a move that would cut a run-to-completion job short."""
+    if not is_running_to_completion(job):
+        return None
+    name = people(job.name)
+    message = f"is running to completion, and a {verb} would interrupt it; wait for it, or `rmctl stop {name} --now`"
+    hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT evicts it"
+    return conflict(job.ref, message, hint=hint)
 
 
 def check_deletion(tx: Tx, live: Stored, *, now: bool = False) -> None:

@@ -24,10 +24,8 @@ def bundle_of(api: FakeApi, rmctl: Rmctl, *words: str) -> dict[str, Any]:
 def test_an_image_may_have_a_command_of_its_own(api: FakeApi, rmctl: Rmctl) -> None:
     api.lists("pools", a_pool())
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3")
-    assert (spec["pool"], spec["jobs"]) == (
-        "local",
-        [{"jobName": "run", "image": "shop/migrate:3", "env": {}, "log": {"keepMiB": 2048}, "requirements": NEEDS}],
-    )
+    fixed = {"jobName": "run", "runToCompletion": True, "log": {"keepMiB": 2048}, "requirements": NEEDS}
+    assert (spec["pool"], spec["jobs"]) == ("local", [{**fixed, "image": "shop/migrate:3", "env": {}}])
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3", "--", "migrate", "--dry-run")
     assert spec["jobs"][0]["command"] == ["migrate", "--dry-run"]
 
@@ -68,10 +66,10 @@ def output(text: str, **headers: str) -> Reply:
     return answer
 
 
-def run_to_end(api: FakeApi, rmctl: Rmctl, code: int, *replies: Reply) -> Ran:
+def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **last_exit: Any) -> Ran:
     ended = ("True", "Completed", "completed")
     api.lists("pools", a_pool())
-    api.lists("jobs", a_job("dump/primary/run", ended, phase="completed", lastExit={"code": code}))
+    api.lists("jobs", a_job("dump/primary/run", ended, phase="completed", lastExit={"code": code, **last_exit}))
     api.on("POST namespaces/default/bundles", Answer({}))
     api.on("GET jobs/dump.primary.run/log", *replies)
     return rmctl("run", "--name", "dump", "--", "pg_dump")
@@ -101,3 +99,25 @@ def test_the_stored_end_is_printed_if_the_node_never_returns_the_output(
     ran = run_to_end(api, rmctl, 0, end)
     assert (ran.code, ran.out) == (1, "98\n99\n")
     assert ran.err.startswith("rmctl: error: the beginning of the command's output was lost: db1 did not return it\n")
+
+
+@pytest.mark.parametrize("status", [{"code": None}, {"code": 0}, {"code": None, "signal": 15}])
+@pytest.mark.parametrize("cause", ["evicted", "reclaimed"])
+def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, cause: str, status: Any) -> None:
+    fields = {"cause": cause, "reason": "ended with the drain of a", "signal": status.get("signal")}
+    error = (
+        "rmctl: error: the command was evicted before it finished, and is not run again: ended with the drain of a\n"
+    )
+    assert run_to_end(api, rmctl, status["code"], output("1\n"), **fields) == Ran(8, "1\n", error)
+
+
+@pytest.mark.parametrize(
+    ("last_exit", "hint"),
+    [
+        ({"cause": "outOfMemory", "reason": "over its 64 MiB"}, "rmctl: over its 64 MiB; --memory sets the limit\n"),
+        ({"reason": "out of memory"}, "rmctl: out of memory; --memory sets the limit\n"),
+        ({"cause": "exited", "reason": "not out of memory"}, ""),
+    ],
+)
+def test_the_memory_hint_follows_the_cause(api: FakeApi, rmctl: Rmctl, last_exit: Any, hint: str) -> None:
+    assert run_to_end(api, rmctl, 137, output(""), **last_exit) == Ran(137, "", hint)
