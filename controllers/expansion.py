@@ -8,6 +8,7 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from rmctl.controllers.legacy_runs import is_legacy_run
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.defaults import over_template, with_defaults
@@ -317,7 +318,7 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "separateFrom": sorted(rules.separate[job]) or None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
-        "runToCompletion": entry.run_to_completion or None,
+        "runToCompletion": entry.run_to_completion or is_legacy_run(spec, entry) or None,
     }
     return {field: value for field, value in fields.items() if value is not None}
 
