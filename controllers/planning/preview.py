@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import BUNDLE_LABEL, Expected, another_run
 from rmctl.controllers.kinds.bundle.status import gave_up
 from rmctl.controllers.kinds.job.reloading import changed_files
@@ -11,6 +12,7 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, policy_of, request_for
 from rmctl.controllers.planning.bundle_change import BundleChange, read_change, release
+from rmctl.controllers.planning.change_warnings import STOPS_FIRST, change_warnings, keeps_running
 from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
@@ -87,6 +89,8 @@ class Preview:
     """The next times of a job by the clock, in unix seconds."""
     reloads: tuple[str, ...] = ()
     """The changed files of a job that goes on running: they are written, and it gets a signal."""
+    warnings: tuple[str, ...] = ()
+    """How the change would disturb the running instance, or why it would wait. Each is a sentence about the job."""
 
 
 def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
@@ -147,7 +151,10 @@ def preview(
     for made in last:
         release(reader, change.jobs[made.key.wire], planned.view)
     placed |= {made.key: _placed(reader, bundle, made, change, planned, traced=traced) for made in last}
-    return tuple(placed[made.key] for made in active)
+    return tuple(
+        replace(placed[made.key], warnings=(*placed[made.key].warnings, *change_warnings(bundle, change, made)))
+        for made in active
+    )
 
 
 def _active(change: BundleChange, made: Expected) -> bool:
@@ -211,16 +218,18 @@ def _placed(
         said = f"would reload ({made.spec.reload_signal}): {', '.join(files)}" if files else f"runs on {current}"
         return Preview(name, current, node.tier if node else None, said, "runs", tree=told, reloads=files)
     other_image = bool(own and changed and job and made.spec.image and job.spec.image != made.spec.image)
-    done = plan(replace(request, pin=request.pin or min(own.values())) if other_image else request, view, policy)
-    if other_image and not done.placed:
-        done = plan(request, view, policy)
+    home = job.status.node if job is not None and is_serving(job) else None
+    overlaps = home is not None and made.spec.migration_strategy == "overlap" and not made.spec.runs_to_completion
+    done = _plan_elsewhere(request, view, policy, home) if overlaps and home else None
+    warnings = (STOPS_FIRST,) if overlaps and done is None else ()
+    done = done or _plan_preferring(request, view, policy, min(own.values()) if other_image else None)
     found = planned.buy(pool, done.answer, request, reader) if isinstance(done.answer, Provision) else done.answer
     match found:
         case Placed(node=chosen, tier=tier, devices=atoms, inside=inside):
             view.put_claim(claim_for(request, chosen, f"preview/{made.key.wire}", atoms, inside))
             if chosen in planned.purchases:
                 said = planned.purchases[chosen].add(name)
-                return Preview(name, None, tier, said, "provision", tree=told, machine=chosen)
+                return Preview(name, None, tier, said, "provision", tree=told, machine=chosen, warnings=warnings)
             answer = "restarts" if own else "placed"
             within = inside.name if inside is not None else None
             lots = drawn(done, policy.ranking)
@@ -228,11 +237,34 @@ def _placed(
             image = made.spec.image or ""
             pulls = image if image and held is not None and short_reference(image) not in held.images else ""
             return Preview(
-                name, chosen, tier, sentence(done), answer, tree=told, reservation=within, drawn=lots, pulls=pulls
+                name,
+                chosen,
+                tier,
+                sentence(done),
+                answer,
+                tree=told,
+                reservation=within,
+                drawn=lots,
+                pulls=pulls,
+                warnings=warnings,
             )
         case _:
             said, help_, missing = _advice(request, policy, planned, is_new=job is None)
-            return Preview(name, None, None, sentence(done) + said, would_fit=help_, tree=told, missing=missing)
+            warnings = () if home is None or made.spec.runs_to_completion else (keeps_running(home),)
+            return Preview(
+                name, None, None, sentence(done) + said, would_fit=help_, tree=told, missing=missing, warnings=warnings
+            )
+
+
+def _plan_elsewhere(request: Request, view: FleetView, policy: PoolPolicy, home: str) -> Plan | None:
+    """The plan for an instance that overlaps with the old one; None if no other node fits."""
+    done = plan(replace(request, excluded={**request.excluded, home: "it runs the old instance"}), view, policy)
+    return done if isinstance(done.answer, Placed | Provision) else None
+
+
+def _plan_preferring(request: Request, view: FleetView, policy: PoolPolicy, node: str | None) -> Plan:
+    there = None if node is None else plan(replace(request, pin=request.pin or node), view, policy)
+    return there if there is not None and there.placed else plan(request, view, policy)
 
 
 def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_new: bool) -> Advice:

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, summary
-from rmctl.api.http.explain import history, machines, moves, next_steps
+from rmctl.api.http.explain import history, machines, moves, next_steps, permits
 from rmctl.api.http.large_applies import turn_notice
 from rmctl.api.http.resources.endpoints import ROOT, ref_of
 from rmctl.api.http.resources.logs import select_tail
@@ -111,6 +111,7 @@ def _job(tx: Tx, job: Job) -> tuple[list[Section], tuple[str, ...]]:
     migration = moves.find_migration(tx, job)
     leaving = [Section("Has to leave its node because of", moves.has_to_leave(tx, job))]
     sections = leaving if migration is None else _move(tx, migration)
+    sections += [Section("Deferred", permits.deferral_rows(job)), Section("Permits", permits.around(tx, job))]
     awaited = machines.awaited(tx, job)
     if awaited is not None:
         sections += _machine(tx, awaited)
@@ -125,7 +126,7 @@ def _job(tx: Tx, job: Job) -> tuple[list[Section], tuple[str, ...]]:
             Section("Why this node", history.choice(tx, job)),
         ]
     steps = next_steps.of_job(tx, job) if migration is None else moves.migration_steps(migration)
-    return sections, steps
+    return sections, permits.next_steps(tx, job) or steps
 
 
 def _machine(tx: Tx, node: Node) -> list[Section]:
@@ -179,7 +180,9 @@ def _bundle(tx: Tx, bundle: Stored) -> tuple[list[Section], tuple[str, ...]]:
     waiting = next((job for job, row in zip(jobs, rows, strict=True) if row[1] != "True"), None)
     broken = bundle.status.broken
     steps = (f"rmctl restart {bundle.ref}",) if broken else (f"rmctl why {waiting.ref}",) if waiting else ()
-    return [Section("Jobs", rows)], steps or (f"rmctl describe {bundle.ref}",)
+    return [Section("Jobs", rows), Section("Permits", permits.rows(jobs, tx.now))], steps or (
+        f"rmctl describe {bundle.ref}",
+    )
 
 
 def _node_service(tx: Tx, service: Stored) -> tuple[list[Section], tuple[str, ...]]:
@@ -189,7 +192,8 @@ def _node_service(tx: Tx, service: Stored) -> tuple[list[Section], tuple[str, ..
     more = [(f"and {len(rows) - MOST_NODES} more",)] if len(rows) > MOST_NODES else []
     down = next((job for job in jobs if _child(job)[1] != "True"), None)
     steps = () if down is None else next_steps.of_job(tx, down)
-    return [Section("Jobs", (*rows[:MOST_NODES], *more))], steps or (f"rmctl describe {service.ref}",)
+    sections = [Section("Jobs", (*rows[:MOST_NODES], *more)), Section("Permits", permits.rows(jobs, tx.now))]
+    return sections, steps or (f"rmctl describe {service.ref}",)
 
 
 def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:

@@ -113,10 +113,12 @@ def _waiting(owner: Ref, preview: Preview) -> Document:
 
 
 def _warnings(preview: Preview) -> Iterator[str]:
-    """The reasons why the job would wait. They are not errors: the bundle can be applied."""
+    """Why the job would wait, and how it would be disturbed. These are not errors: the bundle can be applied."""
     name = preview.job if preview.job.startswith("job/") else shown("job", preview.job)
     if preview.answer == "unschedulable":
         yield f"{name} would wait: {preview.sentence}"
+    for warning in preview.warnings:
+        yield f"{name} {warning}"
     for capability in preview.missing:
         yield f"{name}: no node in its pool has {capability}"
 
@@ -145,6 +147,8 @@ def _preview_document(preview: Preview) -> Document:
         document["wouldFit"] = list(preview.would_fit)
     if preview.missing:
         document["missing"] = list(preview.missing)
+    if preview.warnings:
+        document["warnings"] = list(preview.warnings)
     if preview.tree:
         document["trace"] = preview.tree
     return document

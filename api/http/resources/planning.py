@@ -43,6 +43,8 @@ class PlanRoutes:
             results = batch.apply(tx, submissions, options, self._services.criteria)
             texts = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
             plan = plan_document(results, foresee(tx, self._services, fleet, results, caller, traced=traced))
+            placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
+            texts += [f"{job['job']} {text}" for job in placements for text in job.get("warnings", ())]
             return messages.json_response(plan, warnings=(*pause_warnings(tx), *texts))
 
         return await self._threads.write(apply_and_preview, dry_run=True)

@@ -1,0 +1,68 @@
+"""The evidence that `why` has about disruptions: what a job is waiting to do, and which jobs hold permits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.controllers.disruption import Budget, Request, Wait, may_disturb
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import people, shown
+from rmctl.store import resources
+from rmctl.store.auth import secrets
+from rmctl.store.db.transaction import Tx
+
+Row = tuple[str, ...]
+
+
+def deferral_rows(job: Job) -> tuple[Row, ...]:
+    deferred = job.status.deferred
+    return () if deferred is None else ((deferred.cause, deferred.reason, deferred.message),)
+
+
+def rows(jobs: Iterable[object], now: float) -> tuple[Row, ...]:
+    """Holder, cause, age and remaining time of each permit."""
+    return tuple(
+        (
+            shown("job", job.name),
+            permit.cause,
+            f"held for {format_duration(int(now - permit.since))}",
+            f"expires in {format_duration(max(int(permit.deadline - now), 0))}",
+        )
+        for job in jobs
+        if isinstance(job, Job) and (permit := job.status.disruption) is not None
+    )
+
+
+def around(tx: Tx, job: Job) -> tuple[Row, ...]:
+    """The job's own permit, and those of its siblings if it is waiting for them."""
+    busy = job.status.deferred is not None and job.status.deferred.reason == "Busy"
+    return rows([job, *(_siblings(tx, job) if busy else ())], tx.now)
+
+
+def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
+    """The commands that help with a deferral; none if the job's usual ones do."""
+    deferred, name = job.status.deferred, people(job.name)
+    if deferred is None:
+        return ()
+    match deferred.reason:
+        case "Busy" | "LastReady":
+            budget = Budget.of(None if job.owner is None else resources.by_uid(tx, job.owner))
+            answer = may_disturb(job, _siblings(tx, job), Request(deferred.cause), budget)
+            return (f"rmctl why {shown('job', answer.job.name)}",) if isinstance(answer, Wait) else ()
+        case "RunningToCompletion":
+            return (f"rmctl logs {name} -f", f"rmctl stop {name} --now   # ends the run")
+        case "NoSecret":
+            keys = dict.fromkeys((key.secret, key.key) for _, key in job.spec.secret_keys())
+            return tuple(
+                f"rmctl secret set {' '.join(key)}" for key in keys if not secrets.contains(tx, job.project, *key)
+            )
+        case "ReplacementFailed":
+            return (f"rmctl logs {name} --previous", f"rmctl undo {job.belongs_to}")
+        case _:
+            return ()
+
+
+def _siblings(tx: Tx, job: Job) -> list[Job]:
+    children = () if job.owner is None else resources.children(tx, job.owner)
+    return [other for other in children if isinstance(other, Job) and other.uid != job.uid]

@@ -1,0 +1,257 @@
+"""What the API says about disturbing running jobs: drain previews, plans, refusals, deleted secrets and `why`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from rmctl.controllers.expansion import expand
+from rmctl.controllers.planning.bundle_change import fleet_after
+from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.preview import preview
+from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.job import Deferral, JobStatus, Permit
+from rmctl.resources.kinds.node import NodeStatus
+from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store import resources
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.http_serving import API, Served, a_document, serving
+
+PROJECT = f"{API}/namespaces/default"
+DRIVERS = {"rmctl/driver.process": "1", "rmctl/driver.container": "1"}
+FORCE = {"force": True, "reason": "smoke"}
+DUMP = a_job_entry("dump", runToCompletion=True, requirements={"onRuntimeFailure": "drop"})
+
+
+class Site:
+    """The bundle `w` on nodes of 1 vCPU. No controller runs: the test says where each job is."""
+
+    def __init__(self, served: Served) -> None:
+        self.served = served
+        self.client = served.client
+        served.put_pool()
+
+    def fleet(self) -> Fleet:
+        fleet = Fleet(self.served.store)
+        fleet.hydrate()
+        return fleet
+
+    def run(self, entry: dict[str, Any], on: str, *, free: str = "") -> None:
+        """Each letter is a node. The jobs of the entry are ready on those in `on`, in order."""
+        self.served.apply(a_document("bundle", "w", a_bundle(entry))).raise_for_status()
+
+        def write(tx: Tx) -> None:
+            for name in on + free:
+                resources.create(
+                    tx, Ref("node", name), {"pool": "local"}, labels=DRIVERS, status=NodeStatus(phase="running")
+                )
+                ledger.set_room(tx, name, "local", {"vcpu": (1000, 1000)})
+            bundle = resources.get(tx, Ref("bundle", "w", "default"))
+            for made, node in zip(expand("w", bundle.spec, {}), on, strict=True):
+                ready = (condition("Ready", True, "Running", f"runs on {node}"),)
+                status = JobStatus(
+                    phase="running", node=node, instance_id="i", run_fingerprint=made.run, conditions=ready
+                )
+                ref = Ref("job", made.key.wire, "default")
+                job = resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid, status=status)
+                ledger.reserve(tx, Allocation(job.uid, job.uid, ref, "i", "local", node, 1000))
+
+        self.served.store.write(write)
+
+    def set_status(self, name: str, **fields: Any) -> None:
+        def write(tx: Tx) -> None:
+            job = resources.get(tx, Ref("job", f"w.primary.{name}", "default"))
+            resources.replace_status(tx, job, job.status.model_copy(update=fields))
+
+        self.served.store.write(write)
+
+    def drain(self, nodes: str, **options: Any) -> Any:
+        response = self.client.post(f"{API}/nodes/drain?dryRun=All", json={"nodes": list(nodes), **options})
+        assert warnings(response) == response.json()["warnings"]
+        return response.json()
+
+    def plan(self, entry: dict[str, Any]) -> httpx.Response:
+        body = {"documents": [a_document("bundle", "w", a_bundle(entry))], "fieldManager": "rmctl"}
+        return self.client.post(f"{API}/plan", json=body)
+
+    def migrate(self, job: str, **spec: Any) -> httpx.Response:
+        return self.client.post(f"{PROJECT}/migrations", json=a_document("migration", "0a1b2c3d", {"job": job, **spec}))
+
+
+def warnings(response: httpx.Response) -> list[str]:
+    assert response.is_success, response.text
+    return [text.removeprefix('299 - "').removesuffix('"') for text in response.headers.get_list("Warning")]
+
+
+def fates(previewed: Any) -> list[tuple[str | None, bool, str]]:
+    return [(job["target"], job["fits"], job["reason"]) for job in previewed["jobs"]]
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with serving(
+        secrets=SecretFiles(tmp_path, lambda: "a-key-of-the-tests"),
+        foresee_drain=lambda tx, nodes, spec: preview_drain(tx, nodes, spec, made.fleet()),
+        copy_fleet=lambda: made.fleet().scratch(),
+        scratch=lambda tx, bundles, view: fleet_after(tx, bundles, made.fleet(), view),
+        plan=lambda tx, bundle, traced, planned: preview(tx, bundle, made.fleet(), planned, traced=traced),
+    ) as served:
+        made = Site(served)
+        yield made
+
+
+def test_a_dry_run_says_that_a_job_with_a_volume_stays(site: Site) -> None:
+    site.run(a_job_entry("db", image="db:1", container={"volumes": {"/var/db": "data"}}), "a", free="b")
+    site.set_status("db", data_node="a")
+    reason = "is bound to a by its volume data; `rmctl stop w/primary/db --now` stops it and keeps the data"
+    assert fates(site.drain("a")) == [(None, False, reason)]
+    assert site.drain("a", **FORCE)["warnings"] == ["no job of w/db will be running: bound to a drained node"]
+
+
+def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(site: Site) -> None:
+    site.run(a_job_entry(count=2), "ab", free="c")
+    assert site.drain("a", **FORCE)["warnings"] == []
+    site.set_status("web-2", conditions=())
+    reason = "is waiting: it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
+    assert fates(site.drain("a")) == [(None, False, reason)]
+    forced = site.drain("a", **FORCE)
+    assert fates(forced) == [("c", True, "")]
+    assert forced["warnings"] == ["no job of w/web will be ready while the last ready one moves"]
+
+
+def test_force_and_interruptions_name_the_entry_that_has_nowhere_to_go(site: Site) -> None:
+    site.run(a_job_entry(count=2), "ab")
+    outage = ["no job of w/web will be running: no other node fits"]
+    assert [site.drain("ab")["warnings"], site.drain("a", **FORCE)["warnings"]] == [[], []]
+    assert site.drain("ab", **FORCE)["warnings"] == outage
+    assert warnings(site.client.post(f"{API}/nodes/interrupt", json={"nodes": ["a", "b"]})) == outage
+
+
+def test_an_eviction_of_every_job_of_an_entry_is_an_outage_even_with_capacity(site: Site) -> None:
+    site.run(a_job_entry(count=2), "ab", free="cd")
+    assert site.drain("ab", **FORCE)["warnings"] == []
+    evicted = site.drain("ab", timeoutMs=0, **FORCE)
+    assert evicted["warnings"] == ["no job of w/web will be ready until one has restarted elsewhere"]
+
+
+def test_a_dry_run_waits_for_a_run_and_warns_if_it_would_be_evicted(site: Site) -> None:
+    site.run(DUMP, "a")
+    assert fates(site.drain("a")) == [(None, True, "is running to completion; waiting up to 10m")]
+    (job,) = site.drain("a", timeoutMs=5000, **FORCE)["jobs"]
+    assert (
+        job["warning"] == "is running to completion: it is evicted if it is still running after 5s, and is not repeated"
+    )
+
+
+def test_a_dry_run_names_the_reservations_that_stay(site: Site) -> None:
+    site.run(a_job_entry(), "a", free="b")
+
+    def reserve(tx: Tx) -> None:
+        night = resources.create(tx, Ref("reservation", "night", "default"), {"pool": "local", "wholeNode": True})
+        ledger.reserve(tx, Allocation("r", night.uid, night.ref, "0", "local", "b", 1000))
+
+    site.served.store.write(reserve)
+    assert site.drain("b")["warnings"] == [
+        (
+            "reservation/night stays on b and keeps its capacity; a drain does not move reservations: "
+            "`rmctl delete reservation/night` ends it"
+        )
+    ]
+
+
+@pytest.mark.parametrize("path", ["s/k", "s"])
+def test_a_deleted_secret_names_its_jobs_and_blocks_their_drain(site: Site, path: str) -> None:
+    for key in ("k", "unused"):
+        site.client.put(f"{PROJECT}/secrets/s/{key}", json={"value": "plum-and-quince"}).raise_for_status()
+    site.run(a_job_entry(secretEnv={name: {"secret": "s", "key": "k"} for name in "AB"}), "a", free="b")
+    assert fates(site.drain("a")) == [("b", True, "")]
+    deleted = site.client.delete(f"{PROJECT}/secrets/{path}")
+    assert warnings(deleted) == ["job/w/primary/web cannot restart or move until `rmctl secret set s k`"]
+    reason = "cannot start again: secret s has no key k; set it with `rmctl secret set s k`"
+    assert fates(site.drain("a")) == [(None, False, reason)]
+
+
+@pytest.mark.parametrize("entry", [DUMP, a_job_entry("dump", schedule={"cron": "0 3 * * *"})])
+def test_a_run_is_neither_restarted_nor_moved_but_may_be_stopped_or_evicted(site: Site, entry: Any) -> None:
+    site.run(entry, "a", free="b")
+    path, now = "namespaces/default/jobs/w.primary.dump", {"restartedAt": "2026-03-02T12:00:00Z"}
+    for refused in (site.served.patch(path, {"spec": now}), site.migrate("w/primary/dump")):
+        assert (refused.status_code, "`rmctl stop w/primary/dump --now`" in refused.json()["message"]) == (409, True)
+    assert site.migrate("w/primary/dump", **FORCE).status_code == 201
+    assert site.served.patch(path, {"spec": {**now, "active": False}}).status_code == 200
+
+
+def test_a_run_that_has_ended_may_be_restarted(site: Site) -> None:
+    site.run(DUMP, "a")
+    site.set_status("dump", phase="completed", instance_id=None)
+    restart = {"spec": {"restartedAt": "2026-03-02T12:00:00Z"}}
+    assert site.served.patch("namespaces/default/jobs/w.primary.dump", restart).status_code == 200
+
+
+def test_a_plan_warns_if_a_lower_count_leaves_no_ready_job(site: Site) -> None:
+    site.run(a_job_entry(count=3), "abc")
+    assert warnings(site.plan(a_job_entry())) == []
+    site.set_status("web", conditions=())
+    assert warnings(site.plan(a_job_entry(count=2))) == []
+    assert warnings(site.plan(a_job_entry())) == [
+        "w/primary/web is not ready, and the lower count deletes the jobs that are: no job of w/web will be ready"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("free", "node", "expected"),
+    [
+        ("b", "b", []),
+        (
+            "",
+            "a",
+            ["would stop before its new instance starts, despite migrationStrategy: overlap: no other node fits"],
+        ),
+    ],
+)
+def test_a_plan_warns_if_an_overlapping_update_has_to_stop_first(
+    site: Site, free: str, node: str, expected: Any
+) -> None:
+    site.run(a_job_entry(migrationStrategy="overlap"), "a", free=free)
+    planned = site.plan(a_job_entry(migrationStrategy="overlap", env={"V": "2"}))
+    (placement,) = planned.json()["items"][0]["placements"]
+    assert (placement["node"], warnings(planned)) == (node, [f"w/primary/web {text}" for text in expected])
+
+
+def test_a_plan_says_that_a_change_that_does_not_fit_leaves_the_old_instance_running(site: Site) -> None:
+    site.run(a_job_entry(), "a")
+    planned = site.plan(a_job_entry(requirements={"requiredCapacity": 10}))
+    assert warnings(planned) == ["w/primary/web would keep running on a with its old spec until the new one fits"]
+
+
+def test_a_plan_says_that_a_run_finishes_first(site: Site) -> None:
+    site.run(DUMP, "a")
+    planned = site.plan({**DUMP, "env": {"V": "2"}})
+    assert warnings(planned) == ["w/primary/dump is running to completion, and would change only after that"]
+
+
+def test_why_shows_a_deferral_and_the_permit_that_it_waits_for(site: Site) -> None:
+    site.run(a_job_entry(count=2), "ab")
+    site.set_status("web", deferred=Deferral(cause="update", reason="Busy", message="w/primary/web-2 is moving"))
+    site.set_status("web-2", disruption=Permit(cause="move", since=0, deadline=1, instance="i"))
+
+    def explained(path: str) -> tuple[dict[str, Any], list[str]]:
+        why = site.served.get(f"namespaces/default/{path}/why")
+        return {section["title"]: section["rows"] for section in why["sections"]}, why["next"]
+
+    sections, steps = explained("jobs/w.primary.web")
+    assert (sections["Deferred"], steps) == (
+        [["update", "Busy", "w/primary/web-2 is moving"]],
+        ["rmctl why job/w/primary/web-2"],
+    )
+    for path in ("jobs/w.primary.web", "jobs/w.primary.web-2", "bundles/w"):
+        assert [row[:2] for row in explained(path)[0]["Permits"]] == [["job/w/primary/web-2", "move"]]
