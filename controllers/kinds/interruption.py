@@ -19,7 +19,7 @@ from rmctl.controllers.runtime.decision import (
 )
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain
 from rmctl.resources.kinds.interruption import (
     INTERRUPTION_FINALIZER,
@@ -37,6 +37,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.machine import SoldOut
 
 Rule = Literal["drain", "cordon", "ignore"]
 Outcome = Literal["nodeGone", "lapsed", "withdrawn"]
@@ -44,14 +45,12 @@ DRAIN_MARGIN_SECONDS = 30.0
 """A drain ends this long before the machine is taken away."""
 DRAIN_SECONDS: Mapping[NoticeKind, float] = {"spot-interruption": 90.0, "rebalance": 300.0}
 """The time for a drain if the notice has no deadline."""
+AVOID_TIER_SECONDS = 180.0
+"""Shorter than the drain after a recommendation, so that the tier can still be used if no other has a machine."""
 CHECK_SECONDS = 5.0
 """How often the drain and the jobs that are still on the node are looked at."""
 DRAINING = "draining"
 GONE = frozenset({"lost", "terminated", "released"})
-VERBS: Mapping[NoticeKind, str] = {
-    "spot-interruption": "the provider takes the machine away",
-    "rebalance": "the provider may take the machine away",
-}
 ENDS: Mapping[Outcome, str] = {
     "nodeGone": "the node was deleted",
     "lapsed": "the machine was not taken away, so its node takes jobs again",
@@ -64,6 +63,7 @@ class InterruptionView:
     """The data that a pass over an interruption reads."""
 
     node: Node | None = None
+    pool: Pool | None = None
     facts: NodeFacts | None = None
     server_started_at: float = 0.0
     rule: Rule = "drain"
@@ -96,6 +96,7 @@ class InterruptionController:
         found = {ref: reader.find(ref) for ref in sorted(owners | known)}
         return InterruptionView(
             node=node,
+            pool=pool if isinstance(pool, Pool) else None,
             facts=reader.facts(resource.name),
             server_started_at=reader.server_started_at,
             rule=pool.spec.interruption.rebalance if isinstance(pool, Pool) else "drain",
@@ -189,6 +190,7 @@ def _continue(
 ) -> Decision:
     assert view.node is not None
     wants_drain = is_new and rule == "drain"
+    pool = (view.pool.ref,) if view.pool is not None and resource.spec.kind == "rebalance" else ()
     if wants_drain:
         status = updated(status, made_drain=_makes_drain(view, status), drain=None)
     elif rule == "drain":
@@ -199,8 +201,9 @@ def _continue(
         blocks=_block(resource, view, closed=rule != "ignore"),
         labels=_label(view, resource.spec.kind),
         drains=(RequestDrain(resource.name, _drain_spec(resource, status, now)),) if wants_drain else (),
-        events=(_notice_event(resource),) if is_new else (),
-        wake=(view.node.ref,) if is_new else (),
+        events=(resource.spec.event(),) if is_new else (),
+        sold_out=_avoided(resource, view, now) if wants_drain else (),
+        wake=(view.node.ref, *pool) if is_new else (),
         requeue_after=0.0 if wants_drain else _next_check(view.node, status, now),
     )
 
@@ -279,18 +282,31 @@ def _drain_spec(resource: Interruption, status: InterruptionStatus, now: float) 
     document: Document = {
         "timeoutMs": max(round(left * 1000), 0),
         "force": True,
-        "reason": _notice_event(resource).message,
+        "reason": resource.spec.event().message,
         "whenEmpty": "keep",
     }
     strategies = resource.spec.strategies
     return {**document, "strategies": dict(strategies)} if strategies else document
 
 
-def _notice_event(resource: Interruption) -> Event:
-    spec = resource.spec
-    when = "soon" if spec.deadline is None else f"at {rfc3339(spec.deadline)}"
-    words = f"{VERBS[spec.kind]} {when}" + (f": {spec.reason}" if spec.reason else "")
-    return Event("NodeInterrupted", words, "Warning", {"kind": spec.kind, "source": spec.source})
+def _avoided(resource: Interruption, view: InterruptionView, now: float) -> tuple[SoldOut, ...]:
+    """After a second recommendation for one tier, the next machine is launched in another tier, if the pool has one.
+
+    Otherwise a job would follow the recommendations from one new machine to the next.
+    """
+    node, pool = view.node, view.pool
+    if resource.spec.kind != "rebalance" or node is None or pool is None:
+        return ()
+    elastic = {tier.name: tier for tier in pool.spec.tiers if tier.scale_out == "elastic"}
+    tier = elastic.get(node.spec.tier or "")
+    others = {earlier.tier for earlier in pool.status.recommendations if earlier.node != node.name}
+    if tier is None or len(elastic) == 1 or tier.name not in others:
+        return ()
+    reason = "its provider keeps recommending to leave machines of this tier"
+    return tuple(
+        SoldOut(pool.name, tier.name, shape.instance_type, "", now + AVOID_TIER_SECONDS, reason, "REBALANCE")
+        for shape in tier.candidate_instance_types
+    )
 
 
 def _block(resource: Interruption, view: InterruptionView, *, closed: bool) -> tuple[Block | Unblock, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
 from rmctl.controllers.messages import counted
@@ -14,13 +14,25 @@ from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import NO_MACHINE, BackOff, Pool, PoolStatus, Reclaim, Spend, Tier, TierStatus
+from rmctl.resources.kinds.pool import (
+    NO_MACHINE,
+    BackOff,
+    Pool,
+    PoolStatus,
+    Reclaim,
+    Recommendation,
+    Spend,
+    Tier,
+    TierStatus,
+)
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import SoldOut, TierCost
 
+Notice = TypeVar("Notice", Reclaim, Recommendation)
 HOUR = 3600.0
 HELD_SECONDS = 60.0
 """How often a pool under the brake is reconciled if nothing wakes it."""
@@ -53,6 +65,8 @@ class PoolView:
     costs: Mapping[str, TierCost] = field(default_factory=dict)
     """By tier."""
     spares: SparePool | None = None
+    recommendations: Sequence[Recommendation] = ()
+    """The rebalance recommendations that are in force."""
 
 
 class PoolController:
@@ -61,8 +75,15 @@ class PoolController:
 
     def observe(self, resource: Pool, reader: Reader) -> PoolView:
         spares = reader.find(Ref("spare-pool", resource.name))
+        nodes = [node for node in reader.nodes(resource.name) if isinstance(node, Node)]
         return PoolView(
-            nodes=[node for node in reader.nodes(resource.name) if isinstance(node, Node)],
+            nodes=nodes,
+            recommendations=[
+                Recommendation(node=node.name, tier=node.spec.tier or "", at=whole_milliseconds(notice.created_at))
+                for node in nodes
+                if node.labels.get(INTERRUPTION_LABEL) == "rebalance"
+                if (notice := reader.find(Ref("interruption", node.name))) is not None
+            ],
             claimed=reader.claimed_milli(resource.name) / 1000,
             waiting_jobs=reader.waiting_jobs(resource.name),
             strangers=reader.scheduling().strangers(resource.spec),
@@ -79,6 +100,7 @@ class PoolController:
         home = "" if fixed is None else fixed.name
         cap = sum(_vcpu(node, "cap") for node in view.nodes)
         reclaims = _reclaims(resource, view.nodes, facts.now)
+        recommendations = _within_hour((*resource.status.recommendations, *view.recommendations), facts.now)
         tiers = tuple(
             _tier(tier, view, home, _last_refusal(resource, tier, view, facts.now)) for tier in resource.spec.tiers
         )
@@ -86,7 +108,7 @@ class PoolController:
         found = (
             *_conditions(resource, view, silent, unhealthy_nodes, view.claimed, cap, troubles.values()),
             *_provider_state(resource, troubles),
-            *_churn(resource, reclaims),
+            *_churn(resource, reclaims, recommendations),
         )
         status = PoolStatus(
             observed_generation=resource.generation,
@@ -101,8 +123,10 @@ class PoolController:
             tiers=tiers,
             spend=_spend(resource, view),
             reclaims=reclaims,
+            recommendations=recommendations,
         )
         checks = [one.at + HOUR - facts.now for one in reclaims]
+        checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
         checks += [one.until - facts.now for one in view.sold_out]
         checks += [_refused_at(one.refused) + HOUR - facts.now for one in tiers if one.refused is not None]
         checks += [HELD_SECONDS] if silent.exceeds(resource.spec.brake) else []
@@ -116,8 +140,13 @@ def _reclaims(pool: Pool, nodes: Iterable[Node], now: float) -> tuple[Reclaim, .
     lost = (
         Reclaim(node=node.name, at=node.status.lost_at) for node in nodes if is_reclaimed(node) and node.status.lost_at
     )
-    found = {(one.at, one.node): one for one in (*pool.status.reclaims, *lost) if now < one.at + HOUR}
-    return tuple(found[key] for key in sorted(found))
+    return _within_hour((*pool.status.reclaims, *lost), now)
+
+
+def _within_hour(notices: Iterable[Notice], now: float) -> tuple[Notice, ...]:
+    """Oldest first, without duplicates."""
+    recent = {(notice.at, notice.node): notice for notice in notices if now < notice.at + HOUR}
+    return tuple(recent[key] for key in sorted(recent))
 
 
 def _provider_state(pool: Pool, troubles: Mapping[str, str]) -> Iterable[Condition]:
@@ -169,11 +198,17 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
     }
 
 
-def _churn(pool: Pool, reclaims: Sequence[Reclaim]) -> Iterable[Condition]:
+def _churn(pool: Pool, reclaims: Sequence[Reclaim], recommendations: Sequence[Recommendation]) -> Iterable[Condition]:
+    """A single recommendation is routine, and is not reported."""
+    parts = []
     if reclaims:
         names = ", ".join(dict.fromkeys(one.node for one in reclaims))
-        message = f"{counted(len(reclaims), 'machine')} taken away by the provider within an hour: {names}"
-        yield condition("Churn", True, "Reclaims", message)
+        parts.append(f"{counted(len(reclaims), 'machine')} taken away by the provider within an hour: {names}")
+    if len(recommendations) > 1:
+        names = ", ".join(dict.fromkeys(recommendation.node for recommendation in recommendations))
+        parts.append(f"{len(recommendations)} rebalance recommendations within an hour: {names}")
+    if parts:
+        yield condition("Churn", True, "Reclaims" if reclaims else "Rebalance", "; ".join(parts))
     elif conditions.find(pool.status.conditions, "Churn") is not None:
         yield condition("Churn", False, "NoReclaims", "no machine was taken away by the provider within the last hour")
 

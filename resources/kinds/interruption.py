@@ -6,10 +6,12 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainPhase
 from rmctl.resources.kinds.migration import JobName, Strategy
 from rmctl.resources.model import Count, Frozen, Instant, Text, Timestamp
 from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource, Spec, Status
 
 INTERRUPTION_FINALIZER = "rmctl/interruption"
@@ -40,6 +42,13 @@ class InterruptionSpec(Spec):
     lapse_after_seconds: Count = LAPSE_SECONDS
     """If the node still exists this long after the deadline, or after the end of the drain if there is no deadline, the
     notice lapses and the node accepts jobs again."""
+
+    def event(self) -> Event:
+        """`NodeInterrupted`, which is recorded once for each notice."""
+        verb = "takes" if self.kind == "spot-interruption" else "may take"
+        when = "soon" if self.deadline is None else f"at {rfc3339(self.deadline)}"
+        words = f"the provider {verb} the machine away {when}" + (f": {self.reason}" if self.reason else "")
+        return Event("NodeInterrupted", words, "Warning", {"kind": self.kind, "source": self.source})
 
 
 class DrainSummary(Frozen):

@@ -401,6 +401,17 @@ class Reclaim(Frozen):
     """When the node was lost."""
 
 
+class Recommendation(Frozen):
+    """A provider's recommendation to move work off an instance."""
+
+    node: str
+    """The name of its node."""
+    tier: str = ""
+    """The tier of that node."""
+    at: Instant
+    """When the recommendation was received."""
+
+
 class PoolStatus(Status):
     """The observed state of a pool."""
 
@@ -424,6 +435,8 @@ class PoolStatus(Status):
     """The hourly cost of the launched instances. Unset if there are none and no spending limit is set."""
     reclaims: tuple[Reclaim, ...] = ()
     """The instances that providers reclaimed within the last hour."""
+    recommendations: tuple[Recommendation, ...] = ()
+    """The rebalance recommendations of the last hour."""
 
 
 class Pool(Resource[PoolSpec, PoolStatus]):

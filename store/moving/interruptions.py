@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.interruption import Interruption, InterruptionSpec
 from rmctl.resources.names import Ref
-from rmctl.store import resources
+from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 
 
@@ -28,8 +28,11 @@ def record(tx: Tx, node: str, document: Document) -> Recorded:
     notice = InterruptionSpec.model_validate({**document, "node": node})
     found = resources.find(tx, ref)
     if isinstance(found, Interruption):
-        is_known = _is_same(found.spec, notice) and (found.in_force or notice.source == "agent")
-        if is_known or (found.in_force and _is_weaker(notice, found.spec)):
+        is_same = _is_same(found.spec, notice)
+        if is_same and notice.source == "agent":
+            return Recorded(found, "unchanged")
+        if found.in_force and (is_same or _is_weaker(notice, found.spec)):
+            events.add(tx, found.ref, found.uid, notice.event())  # no reconcile will see this notice
             return Recorded(found, "unchanged")
         if found.in_force:
             stored = resources.replace(tx, found, document={**found.document, **document})

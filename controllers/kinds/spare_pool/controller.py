@@ -116,7 +116,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         machines=machines,
         spares=(*_untagged(ended), *_retagged(resource, [one for one in view.spares if one not in ended])),
         drains=_drains(ended, f"{counted(len(ended), 'spare')} too many in pool {spec.pool}"),
-        events=report.events(resource, len(kept), ended),
+        events=report.events(resource, len(kept), len(_failed_orders(resource, view)), ended),
         wake=(Ref("pool", spec.pool),) if changed else (),
         requeue_after=max(min(checks), 0.0),
     )
@@ -162,9 +162,8 @@ def _changes(resource: SparePool) -> tuple[SpareChange, ...]:
 def _follow(resource: SparePool, view: SparePoolView, now: float) -> SparePoolStatus:
     """See what became of the spares of the last pass: which took a job, and which never came."""
     status, present = resource.status, {one.node.name: one for one in view.spares}
-    known = [(one, present.get(one.name)) for one in status.nodes]
-    taken = sum(seen is not None and seen.consumed for _, seen in known)
-    failed = [one.name for one, seen in known if not one.ready and (seen is None or _has_failed(seen))]
+    taken = sum(one.name in present and present[one.name].consumed for one in status.nodes)
+    failed = _failed_orders(resource, view)
     status = report.updated(
         status,
         consumed_at=(*(at for at in status.consumed_at if now < at + HOUR), *[now] * taken),
@@ -181,6 +180,13 @@ def _follow(resource: SparePool, view: SparePoolView, now: float) -> SparePoolSt
     if status.next_attempt_at is not None and now >= status.next_attempt_at:
         return report.updated(status, next_attempt_at=None, problem="")
     return status
+
+
+def _failed_orders(resource: SparePool, view: SparePoolView) -> list[str]:
+    """The spares that were on their way in the last reconcile, and will not come."""
+    present = {seen.node.name: seen for seen in view.spares}
+    awaited = (spare.name for spare in resource.status.nodes if not spare.ready)
+    return [name for name in awaited if name not in present or _has_failed(present[name])]
 
 
 def _has_failed(seen: SpareSeen) -> bool:

@@ -75,11 +75,14 @@ def deleting(awaited: Sequence[SpareSeen]) -> tuple[Condition, ...]:
     return (condition("Ready", False, "Deleting", f"waits for the end of {names}"),)
 
 
-def events(resource: SparePool, found: int, ended: Sequence[SpareSeen]) -> tuple[Event, ...]:
-    """`found` are the spares before new ones are ordered. A shortage that has not changed is not reported again."""
+def events(resource: SparePool, found: int, failed: int, ended: Sequence[SpareSeen]) -> tuple[Event, ...]:
+    """`found` are the spares before new ones are ordered. A shortage that has not changed is not reported again.
+
+    `failed` are the orders that have failed since the last reconcile. The shortage they were to end was reported then.
+    """
     target, known = resource.spec.target_count, resource.status
     told: list[Event] = []
-    if found < target and (found, target) != (known.effective, known.target):
+    if found < target and (found + failed, target) != (known.effective, known.target):
         told.append(Event("SpareUnderflow", f"{found} of {counted(target, 'spare')}", "Warning"))
     told += [Event("SpareEnded", f"{one.node.name} is above the target of {target}") for one in ended]
     return tuple(told)

@@ -117,6 +117,20 @@ def test_an_agent_that_repeats_a_notice_after_its_end_changes_nothing(store: Sto
     assert stored(store).uid != first
 
 
+@pytest.mark.req("F295")
+def test_a_notice_that_changes_nothing_is_recorded_unless_an_agent_only_resends_it(store: Store) -> None:
+    notify(store, deadline=120)
+    notify(store, deadline=120)
+    store.write(lambda tx: interruptions.record(tx, "node-a", {"deadline": rfc3339(120), "source": "person"}))
+    notify(store, kind="rebalanceRecommendation")
+    with store.read() as tx:
+        recorded = [event for event in events.list_for(tx, uid=stored(store).uid) if event.type == "NodeInterrupted"]
+    assert sorted((event.payload["kind"], event.payload["source"], event.count) for event in recorded) == [
+        ("rebalance", "agent", 1),
+        ("spot-interruption", "person", 1),
+    ]
+
+
 def test_a_person_may_repeat_a_rehearsal(store: Store) -> None:
     document = {"deadline": rfc3339(120), "source": "person"}
     first = store.write(lambda tx: interruptions.record(tx, "node-a", document))

@@ -154,6 +154,18 @@ def test_after_a_machine_that_did_not_come_none_is_ordered_for_a_minute():
     assert on.status.next_attempt_at is None
 
 
+@pytest.mark.req("F235")
+def test_refused_orders_do_not_report_the_same_shortage_again():
+    on = SpareStage({"targetCount": 1})
+    events = []
+    for _ in range(3):
+        ordered = on.run()
+        on.remove(ordered.machines[0].node)
+        events += [*ordered.events, *on.run().events]
+        on.now += 60
+    assert events == [Event("SpareUnderflow", "0 of 1 spare", "Warning")]
+
+
 def test_a_machine_that_is_given_up_while_it_boots_did_not_come_either():
     on = SpareStage({"targetCount": 1})
     on.run()
