@@ -1,0 +1,202 @@
+"""Drains with real processes: runs finish, and an entry keeps a ready job through drains, notices and rollouts."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.support import postgres
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.servers import PROJECT, some_servers
+from tests.support.waiting import until
+
+FORCE = ("--force", "--reason", "smoke")
+
+
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
+    with a_fleet() as made:
+        made.server()
+        yield made
+
+
+def add_nodes(fleet: Fleet, names: str) -> None:
+    """Each letter is a node with capacity for one job."""
+    for name in names:
+        fleet.agent(name, "--capacity", "1")
+
+
+def succeed(fleet: Fleet, *words: str, stdin: str = "") -> str:
+    ran = fleet.rmctl(*words, stdin=stdin)
+    assert ran.code == 0, ran
+    return ran.out
+
+
+def status(fleet: Fleet, name: str) -> Any:
+    return json.loads(succeed(fleet, "get", name, "-o", "json"))["status"]
+
+
+def a_web(directory: Path, *, bundle: Any = None, **entry: Any) -> str:
+    """A server that takes a moment to start. Its probe fails while a file `down.JOB` exists."""
+    probe = f"test -e {directory}/up.$RM_INSTANCE -a ! -e {directory}/down.${{RM_JOB##*/}}".replace("${", "$${")
+    web = a_job_entry(
+        command=["sh", "-c", f"sleep 0.3; touch {directory}/up.$RM_INSTANCE; exec sleep 999"],
+        readiness={"exec": ["sh", "-c", probe], "periodSeconds": 1, "failures": 1},
+        **entry,
+    )
+    spec = a_bundle(web, pool="default", **(bundle or {}))
+    return json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "w"}, "spec": spec})
+
+
+class History:
+    """Replays every revision of the jobs since its creation, so that no gap between two polls is missed."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._socket = str(fleet.folder / "rmctl.sock")
+        self._start = self._list()
+
+    def _client(self) -> httpx.Client:
+        return httpx.Client(transport=httpx.HTTPTransport(uds=self._socket, verify=False), timeout=60)
+
+    def _list(self) -> Any:
+        with self._client() as client:
+            return client.get(f"{PROJECT}/jobs").json()
+
+    def fewest_ready(self) -> int:
+        last = max(int(job["metadata"]["resourceVersion"]) for job in self._list()["items"])
+        ready = {job["metadata"]["name"]: has_ready_instance(job) for job in self._start["items"]}
+        fewest = sum(ready.values())
+        options = {"watch": "true", "resourceVersion": self._start["metadata"]["resourceVersion"]}
+        with self._client() as client, client.stream("GET", f"{PROJECT}/jobs", params=options) as stream:
+            events = map(json.loads, filter(None, stream.iter_lines()))
+            for job in (event["object"] for event in events if event["type"] == "MODIFIED"):
+                ready[job["metadata"]["name"]] = has_ready_instance(job)
+                fewest = min(fewest, sum(ready.values()))
+                if int(job["metadata"]["resourceVersion"]) >= last:
+                    return fewest
+        raise AssertionError("the watch ended before the last revision")
+
+
+def has_ready_instance(job: Any) -> bool:
+    ready = any(
+        (condition["type"], condition["status"]) == ("Ready", "True") for condition in job["status"]["conditions"]
+    )
+    return job["status"]["phase"] == "running" and (ready or bool(job["status"].get("kept")))
+
+
+def nodes_of_jobs(fleet: Fleet) -> list[str]:
+    return sorted(job["status"]["node"] for job in json.loads(succeed(fleet, "get", "jobs", "-o", "json"))["items"])
+
+
+def test_a_drain_lets_a_command_finish_and_a_forced_one_never_repeats_it(fleet: Fleet, tmp_path: Path) -> None:
+    add_nodes(fleet, "ab")
+
+    def dump(name: str) -> Any:
+        mark = tmp_path / name
+        script = f"echo BEGIN; seq 20; echo >>{mark}; until [ -e {mark}.go ]; do sleep 0.1; done; echo END"
+        command = threads.submit(fleet.rmctl, "run", "--name", name, "--", "sh", "-c", script)
+        until((tmp_path / name).exists)
+        succeed(fleet, "wait", f"job/{name}/primary/run", "--for=jsonpath={.status.phase}=running")
+        return command, status(fleet, f"job/{name}/primary/run")["node"]
+
+    begun = "BEGIN\n" + "".join(f"{row}\n" for row in range(1, 21))
+    with ThreadPoolExecutor() as threads:
+        try:
+            command, node = dump("whole")
+            for refused in (fleet.rmctl("restart", "job/whole/primary/run"), fleet.rmctl("migrate", "whole/run")):
+                assert (refused.code, "`rmctl stop whole/primary/run --now`" in refused.err) == (3, True), refused
+            drain = threads.submit(fleet.rmctl, "drain", node)
+            until(lambda: "RunningToCompletion" in fleet.rmctl("get", f"drain/{node}", "-o", "json").out)
+            (tmp_path / "whole.go").touch()
+            assert (command.result().code, command.result().out, drain.result().code) == (0, f"{begun}END\n", 0)
+            succeed(fleet, "uncordon", node)
+
+            command, node = dump("cut")
+            forced = fleet.rmctl("drain", node, "--timeout", "1s", *FORCE)
+            assert (forced.code, "cut/primary/run is running to completion: it is evicted" in forced.err) == (0, True)
+            error = f"the command was evicted before it finished, and is not run again: ended with the drain of {node}"
+            assert tuple(command.result()) == (8, begun, f"rmctl: error: {error}\n")
+            assert status(fleet, "job/cut/primary/run")["phase"] == "dropped"
+            succeed(fleet, "uncordon", node)
+
+            command, node = dump("moved")
+            succeed(fleet, "migrate", "moved/run", *FORCE)
+            assert (command.result().code, command.result().out) == (8, begun)
+            assert [(tmp_path / name).read_text() for name in ("whole", "cut", "moved")] == ["\n"] * 3
+        finally:
+            for name in ("whole", "cut", "moved"):
+                (tmp_path / f"{name}.go").touch()
+
+
+def test_the_last_ready_job_moves_only_by_force(fleet: Fleet, tmp_path: Path) -> None:
+    add_nodes(fleet, "abc")
+    succeed(fleet, "apply", "-f", "-", "--wait", stdin=a_web(tmp_path, count=2))
+    (tmp_path / "down.web-2").touch()
+    succeed(fleet, "wait", "job/w/primary/web-2", "--for=condition=Ready=False")
+    before = status(fleet, "job/w/primary/web")
+    waited = fleet.rmctl("drain", before["node"], "--timeout", "3s")
+    reason = "is waiting: it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
+    assert (waited.code, f"w/primary/web  {reason}\n" in waited.err) == (8, True), waited
+    assert status(fleet, "job/w/primary/web")["pid"] == before["pid"]
+    forced = fleet.rmctl("drain", before["node"], *FORCE)
+    warning = "rmctl: warning: no job of w/web will be ready while the last ready one moves"
+    assert (forced.code, forced.err.splitlines()[0]) == (0, warning), forced
+    assert status(fleet, "job/w/primary/web")["node"] != before["node"]
+
+
+def test_drains_through_two_servers_leave_one_job_ready(tmp_path: Path) -> None:
+    with some_servers(postgres.shared().create(), "xy") as servers, ThreadPoolExecutor() as threads:
+        fleet, other = servers.fleets.values()
+        servers.start("x")
+        servers.start("y")
+        add_nodes(fleet, "ab")
+        succeed(fleet, "patch", "pool/default", "-p", '{"spec": {"disruption": {"maxMoving": 4}}}')
+        succeed(fleet, "apply", "-f", "-", "--wait", stdin=a_web(tmp_path, count=2))
+        for name in "cd":
+            fleet.agent(name, "--capacity", "1", "--server", f"unix:{other.folder}/agents.sock")
+        history = History(fleet)
+        for drain in [threads.submit(succeed, fleet, "drain", "a"), threads.submit(succeed, other, "drain", "b")]:
+            drain.result()
+        succeed(fleet, "wait", "job/w/primary/web", "job/w/primary/web-2")
+        assert (nodes_of_jobs(fleet), history.fewest_ready(), servers.errors()) == (["c", "d"], 1, [])
+
+
+def test_notices_for_both_replicas_move_one_after_the_other(fleet: Fleet, tmp_path: Path) -> None:
+    add_nodes(fleet, "ab")
+    pair = a_web(tmp_path, bundle={"resiliencePolicy": {"sameNode": "forbid"}})
+    succeed(fleet, "apply", "-f", "-", "--wait", stdin=pair)
+    forced = fleet.rmctl("drain", "a", "b", *FORCE, "--timeout", "1h", "--no-wait")
+    assert (forced.code, forced.err.splitlines()[0]) == (
+        0,
+        "rmctl: warning: no job of w/web will be running: no other node fits",
+    )
+    succeed(fleet, "uncordon", "a", "b")
+    add_nodes(fleet, "cd")
+    history = History(fleet)
+    succeed(fleet, "interrupt", "a", "b", "--deadline", "2m")
+    succeed(fleet, "wait", "interruption/a", "interruption/b")
+    succeed(fleet, "wait", "job/w/primary/web", "job/w/backup/web")
+    moved = [job for node in "ab" for job in status(fleet, f"interruption/{node}")["movedJobs"]]
+    assert (sorted(moved), nodes_of_jobs(fleet)) == (["w/backup/web", "w/primary/web"], ["c", "d"])
+    assert history.fewest_ready() == 1
+
+
+def test_a_drain_and_a_rollout_take_turns(fleet: Fleet, tmp_path: Path) -> None:
+    add_nodes(fleet, "abcd")
+    succeed(fleet, "apply", "-f", "-", "--wait", stdin=a_web(tmp_path, count=3))
+    node, history = status(fleet, "job/w/primary/web-3")["node"], History(fleet)
+    with ThreadPoolExecutor() as threads:
+        update = a_web(tmp_path, count=3, env={"VERSION": "2"})
+        rollout = threads.submit(succeed, fleet, "apply", "-f", "-", "--wait", stdin=update)
+        succeed(fleet, "wait", "bundle/w", "--for=jsonpath={.status.observedGeneration}=2")
+        succeed(fleet, "drain", node)
+        rollout.result()
+    succeed(fleet, "wait", "job/w/primary/web", "job/w/primary/web-2", "job/w/primary/web-3")
+    assert (node in nodes_of_jobs(fleet), history.fewest_ready()) == (False, 2)
