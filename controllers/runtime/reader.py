@@ -53,6 +53,9 @@ class SnapshotReader:
     ) -> Sequence[Allocation]:
         return ledger.list_allocations(self._tx, uid=uid, node=node, pool=pool)
 
+    def has_secret(self, project: str, name: str, key: str) -> bool:
+        return secrets.contains(self._tx, project, name, key)
+
     def claimed_milli(self, pool: str) -> int:
         return ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1]
 
