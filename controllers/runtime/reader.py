@@ -126,9 +126,6 @@ class SnapshotReader:
     def problems(self, project: str | None) -> Sequence[Problem]:
         return self._fleet.problems.list(self._tx, project)
 
-    def has_secret(self, project: str, name: str, key: str) -> bool:
-        return secrets.contains(self._tx, project, name, key)
-
     def scheduling(self) -> Scheduling:
         return self._fleet.scheduling
 
