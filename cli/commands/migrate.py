@@ -55,7 +55,8 @@ def migrate(
 ) -> int:
     """Move a job to another node.
 
-    Exits 6 if no node has room now, and 8 if the move was aborted or failed. Ctrl-C does not stop the move.
+    Exits 3 if the job is running to completion, 6 if no node has room now, and 8 if the move was aborted or failed.
+    Ctrl-C does not stop the move.
     """
     session: Session = context.obj
     form = session.output("json", "yaml", "name")
@@ -113,9 +114,13 @@ def _follow(session: Session, target: Target, form: str) -> int:
         more = f"`rmctl get {target} -w` shows it, `rmctl migration abort {target.name} --reason TEXT` aborts it"
         say(session.scope_commands(f"rmctl: stopped watching; the move goes on: {more}"))
         return INTERRUPTED
-    _refuse_failed(migration)
+    evicted = migration["spec"].get("force") and status(migration).get("evicted")
+    if not evicted:
+        _refuse_failed(migration)
     if form:
         emit(migration, form)
+    elif evicted:
+        out(safe(f"job/{migration['spec']['job']} was evicted from {status(migration).get('sourceNode')}"))
     else:
         found = status(migration)
         way = f"runs on {found.get('targetNode')}, moved from {found.get('sourceNode')}{_duration(found)}"
@@ -162,7 +167,8 @@ def _refuse_failed(migration: Document) -> None:
     if found.get("outcome") == "lost":
         raise Stalled(f"{job} is placed anew, since its move failed: {reason}", hint=f"rmctl why {job}")
     if found.get("outcome") == "aborted":
-        stays = f"{job} stays on {found['sourceNode']}" if found.get("sourceNode") else f"{job} was not moved"
+        is_there = found.get("sourceNode") and not found.get("evicted")
+        stays = f"{job} stays on {found['sourceNode']}" if is_there else f"{job} was not moved"
         if _found_no_place(migration):
             raise NoPlace(f"{stays}: {reason}", hint=f"rmctl why {title(migration)}")
         raise Stalled(f"{stays}: {reason}", hint=f"rmctl why {title(migration)}")

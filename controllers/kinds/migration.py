@@ -10,6 +10,7 @@ from rmctl.controllers.move_rules import is_past_return
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
 from rmctl.resources.kinds.migration import Migration, MigrationStatus, PhaseTimes
 from rmctl.resources.names import Ref, job_key
@@ -71,7 +72,9 @@ def _copied(migration: Migration, job: Job | None, now: float) -> MigrationStatu
         return _ended(known, "aborted", "the job was deleted", now)
     move = job.status.move
     if move is not None and move.migration == migration.name:
-        return _of_move(known, job, move)
+        last = job.status.last_exit
+        evicted = last is not None and last.cause == "evicted" and last.at >= whole_milliseconds(migration.created_at)
+        return _of_move(known, job, move).model_copy(update={"evicted": evicted and move.phase == "aborted"})
     if move is not None and migration.name in move.refused:
         return _ended(known, "aborted", f"{ALREADY_MOVING}: migration/{move.migration} moves this job", now)
     if migration.deleting:
@@ -119,7 +122,9 @@ def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condi
         yield condition("Abortable", False, "PastPointOfNoReturn", why)
     else:
         yield condition("Abortable", True, "BeforePointOfNoReturn", "the old instance still serves")
-    if phase in ("aborted", "lost"):
+    if status.evicted:
+        yield condition("Stalled", True, "Aborted", f"{message}; the job has left {status.source_node}")
+    elif phase in ("aborted", "lost"):
         again = f"`rmctl migrate {migration.spec.job}` tries again"
         then = "the job stays where it was" if phase == "aborted" else "the job is placed anew by itself"
         yield condition("Stalled", True, phase.capitalize(), f"{message}; {then}. {again}")

@@ -8,9 +8,12 @@ from rmctl.controllers.disruption import Budget, Go, Request, Urgency, Wait, exp
 from rmctl.controllers.expansion import Expected, another_run
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 
-STOPS_FIRST = "would stop before its new instance starts, despite migrationStrategy: overlap: no other node fits"
+
+def stops_first(spec: JobSpec) -> str:
+    why = f"it must share a node with {spec.co_locate_with[0]}" if spec.co_locate_with else "no other node fits"
+    return f"would stop before its new instance starts, despite migrationStrategy: overlap: {why}"
 
 
 def keeps_running(node: str) -> str:

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, policy_of, request_for
 from rmctl.controllers.planning.bundle_change import BundleChange, read_change, release
-from rmctl.controllers.planning.change_warnings import STOPS_FIRST, change_warnings, keeps_running
+from rmctl.controllers.planning.change_warnings import change_warnings, keeps_running, stops_first
 from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
@@ -220,8 +220,8 @@ def _placed(
     other_image = bool(own and changed and job and made.spec.image and job.spec.image != made.spec.image)
     home = job.status.node if job is not None and is_serving(job) else None
     overlaps = home is not None and made.spec.migration_strategy == "overlap" and not made.spec.runs_to_completion
-    done = _plan_elsewhere(request, view, policy, home) if overlaps and home else None
-    warnings = (STOPS_FIRST,) if overlaps and done is None else ()
+    done = _plan_elsewhere(request, view, policy, home) if overlaps and home and not made.spec.co_locate_with else None
+    warnings = (stops_first(made.spec),) if overlaps and done is None else ()
     done = done or _plan_preferring(request, view, policy, min(own.values()) if other_image else None)
     found = planned.buy(pool, done.answer, request, reader) if isinstance(done.answer, Provision) else done.answer
     match found:

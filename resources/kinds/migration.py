@@ -98,6 +98,8 @@ class MigrationStatus(Status):
     are gone, and the job starts afresh."""
     reason: str = ""
     """Why the migration is waiting, was aborted, or was lost."""
+    evicted: bool = False
+    """Whether the move was aborted because the job was evicted instead, as `force` does to a run-to-completion job."""
 
     @property
     def over(self) -> bool:

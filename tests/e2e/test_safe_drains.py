@@ -11,9 +11,12 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.e2e.test_elastic_pools import FLEET, boot, launches
 from tests.support import postgres
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.cloud_sites import Ec2
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.http_serving import a_document
 from tests.support.servers import PROJECT, some_servers
 from tests.support.waiting import until
 
@@ -51,8 +54,7 @@ def a_web(directory: Path, *, bundle: Any = None, **entry: Any) -> str:
         readiness={"exec": ["sh", "-c", probe], "periodSeconds": 1, "failures": 1},
         **entry,
     )
-    spec = a_bundle(web, pool="default", **(bundle or {}))
-    return json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "w"}, "spec": spec})
+    return json.dumps(a_document("bundle", "w", a_bundle(web, pool="default", **(bundle or {}))))
 
 
 class History:
@@ -127,7 +129,7 @@ def test_a_drain_lets_a_command_finish_and_a_forced_one_never_repeats_it(fleet: 
             succeed(fleet, "uncordon", node)
 
             command, node = dump("moved")
-            succeed(fleet, "migrate", "moved/run", *FORCE)
+            assert succeed(fleet, "migrate", "moved/run", *FORCE) == f"job/moved/primary/run was evicted from {node}\n"
             assert (command.result().code, command.result().out) == (8, begun)
             assert [(tmp_path / name).read_text() for name in ("whole", "cut", "moved")] == ["\n"] * 3
         finally:
@@ -200,3 +202,42 @@ def test_a_drain_and_a_rollout_take_turns(fleet: Fleet, tmp_path: Path) -> None:
         rollout.result()
     succeed(fleet, "wait", "job/w/primary/web", "job/w/primary/web-2", "job/w/primary/web-3")
     assert (node in nodes_of_jobs(fleet), history.fewest_ready()) == (False, 2)
+
+
+def test_a_job_of_an_evicted_machine_restarts_without_waiting_for_its_loss(cloud: tuple[Fleet, Ec2]) -> None:
+    """Its node is never lost, since the agent outlives the machine here. Only the eviction can move the job."""
+    fleet, site = cloud
+    pool = FLEET.partition("---")[0].replace("idleSeconds: 2", "idleSeconds: 600")
+    own = "  tiers:\n    - {name: own, kind: local-servers, scaleOut: fixed}\n"
+    entry = a_job_entry(requirements={"maxRestartsPerHour": 0})
+    bundle = json.dumps(a_document("bundle", "w", a_bundle(entry, pool="cloud")))
+    succeed(fleet, "apply", "-f", "-", stdin=pool.replace("  tiers:\n", own) + f"---\n{bundle}")
+    machine = boot(fleet, until(lambda: launches(site))[0])
+    succeed(fleet, "wait", "bundle/w")
+    fleet.joined("free", succeed(fleet, "node", "token", "free", "--pool", "cloud").strip(), "--capacity", "1")
+    succeed(fleet, "evict", machine, "--reason", "smoke", "--yes")
+    succeed(fleet, "wait", "job/w/primary/web", "--for=jsonpath={.status.node}=free")
+    succeed(fleet, "wait", "job/w/primary/web")
+    job = status(fleet, "job/w/primary/web")
+    assert (job["lastExit"]["cause"], job["restarts"]["lost"], job["restarts"]["lastHour"]) == ("evicted", 0, 0)
+    assert status(fleet, "bundle/w").get("broken") is None
+
+
+def test_a_job_with_drop_is_not_restarted_after_a_lost_move(fleet: Fleet, tmp_path: Path) -> None:
+    """The first instance runs. The one that replaces it exits before it is ready."""
+    add_nodes(fleet, "ab")
+    starts = tmp_path / "starts"
+    entry = a_job_entry(
+        command=["sh", "-c", f'echo >>{starts}; [ "$(wc -l <{starts})" = 1 ] || exit 1; touch up; exec sleep 999'],
+        readiness={"exec": ["test", "-e", "up"], "periodSeconds": 1},
+        requirements={"onRuntimeFailure": "drop"},
+    )
+    bundle = json.dumps(a_document("bundle", "w", a_bundle(entry, pool="default")))
+    succeed(fleet, "apply", "-f", "-", "--wait", stdin=bundle)
+    assert fleet.rmctl("migrate", "w/web").code == 8
+    job = until(lambda: status(fleet, "job/w/primary/web"), lambda job: job["phase"] == "dropped")
+    assert (job["lastExit"]["cause"], job["terminal"].partition(":")[0], starts.read_text()) == (
+        "moveLost",
+        "Dropped",
+        "\n\n",
+    )

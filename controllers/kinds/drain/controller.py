@@ -154,7 +154,7 @@ def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None, obstacle: Ob
     no_fit = None if place is None or place.node is not None else jobs.stuck_job(seen, "NoFit", place.reason)
     if move is not None:
         return no_fit or jobs.moving_job(seen, move)
-    if job.status.node != node:
+    if job.status.node != node and not seen.restarts_itself:
         return jobs.entry(seen, "migrating", f"its old instance on {node} still stops")
     if not job.spec.active:
         return jobs.entry(seen, "terminated", "was stopped with `rmctl stop`, and is not started elsewhere")

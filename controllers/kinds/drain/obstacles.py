@@ -15,11 +15,12 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
 from rmctl.resources.kinds.job import DeferralReason, Job
+from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, people
 
-IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing"})
+IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing", "Moving"})
 """Deferrals that end without anyone's help."""
 UNDISTURBED = ("pending", "placing", "preparing")
 """The phases of a move before it takes its permit."""
@@ -69,12 +70,19 @@ def find_obstacles(jobs: Sequence[JobSeen], terms: Terms) -> dict[Ref, Obstacle]
 def ask(seen: JobSeen, job: Job, terms: Terms) -> Go | Wait:
     """The answer that the job will get when its move, or its stop, is about to disturb it."""
     if not job.spec.active:
-        return disruption.may_disturb(job, seen.siblings, Request("stop", Urgency.IMMEDIATE), seen.budget)
+        return disruption.may_disturb(job, seen.siblings, Request("move", Urgency.IMMEDIATE), seen.budget)
     move = seen.under_way
-    strategy = terms.spec.strategies.get(people(job.name), terms.spec.strategy) if move is None else move.spec.strategy
     urgency = max(terms.urgency, Urgency.FORCED if move is not None and move.spec.force else Urgency.NORMAL)
-    request = Request("move", urgency, overlap=(strategy or job.spec.migration_strategy) != "stopThenStart")
+    strategies = {_strategy(member, terms.spec) for member in (job, *disruption.co_located(job, seen.siblings))}
+    request = Request("move", urgency, overlap="stopThenStart" not in strategies)
     return disruption.may_disturb(job, seen.siblings, request, seen.budget)
+
+
+def _strategy(job: Job, spec: DrainSpec) -> Strategy:
+    move = job.status.move
+    if move is not None and not move.over:
+        return move.strategy
+    return spec.strategies.get(people(job.name), spec.strategy) or job.spec.migration_strategy
 
 
 def _has_yet_to_leave(seen: JobSeen, job: Job, terms: Terms) -> bool:
@@ -84,20 +92,24 @@ def _has_yet_to_leave(seen: JobSeen, job: Job, terms: Terms) -> bool:
 
 
 def _obstacle(seen: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
-    """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
     answer = ask(seen, job, terms)
     if isinstance(answer, Wait) and answer.job.uid == job.uid and answer.reason == "RunningToCompletion":
         return _silent(terms) or _running_to_completion(terms)
     if not job.spec.active:
-        return None
+        return _waiting(answer)
     lasting = _silent(terms) or _pinned(job, terms.spec.node) or _missing_secret(seen)
     if lasting is not None:
         return lasting
     if seen.restarts_itself:
         return _blocked_update(job)
-    if isinstance(answer, Wait) and answer.reason != "Busy":
-        return Obstacle(answer.reason, f"is waiting: {disruption.explain(answer, 'move')}")
-    return _window(terms) if seen.under_way is None else None
+    return _waiting(answer) or (_window(terms) if seen.under_way is None else None)
+
+
+def _waiting(answer: Go | Wait) -> Obstacle | None:
+    """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
+    if isinstance(answer, Go) or answer.reason == "Busy":
+        return None
+    return Obstacle(answer.reason, f"is waiting: {disruption.explain(answer, 'move')}")
 
 
 def _silent(terms: Terms) -> Obstacle | None:
