@@ -116,7 +116,7 @@ def test_a_job_stays_while_its_other_copy_is_stopped_unless_a_person_forces_its_
     awaited(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
     node = nodes_of_jobs(fleet)["pair.primary.j0"]
     assert node is not None
-    reason = "waits for pair/backup/j0, the other copy, which is not ready"
+    reason = "is waiting: it is the last ready job, and pair/backup/j0 is not ready; --force does not wait"
     assert reason in fleet.rmctl("drain", node, "--dry-run").out
     ran = fleet.rmctl("drain", node, "--timeout", "1s")
     assert (ran.code, "pair/primary/j0" in ran.err) == (8, True), ran.err
@@ -175,8 +175,9 @@ def test_a_forced_drain_ends_a_job_that_does_not_stop_and_counts_no_restart(flee
     assert fleet.rmctl("drain", "a", "--force").code == 2
     ran = fleet.rmctl("drain", "a", "--timeout", "2s", "--force", "--reason", "new kernel")
     assert ran.code == 0, ran.err
-    warning = "rmctl: warning: ch/primary/j0 may take 30s to stop"
-    assert ran.err.startswith(warning), ran.err
+    outage, grace = ran.err.splitlines()[:2]
+    assert outage == "rmctl: warning: no job of ch/j0 will be running: no other node fits"
+    assert grace.startswith("rmctl: warning: ch/primary/j0 may take 30s to stop"), ran.err
     assert nodes_of_jobs(fleet) == {"ch.primary.j0": None}
     status = read(fleet, "job/ch/primary/j0")["status"]
     assert (status["phase"], status["restarts"]["lastHour"], status["restarts"]["moved"]) == ("pending", 0, 1)
