@@ -15,7 +15,7 @@ from rmctl.api.http.pages.parts.entries import Entry, Event, Named, Room, entry,
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
 from rmctl.api.http.pages.parts.output import Cleaner
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
-from rmctl.api.http.pages.render import HOME, address, log_address, scoped
+from rmctl.api.http.pages.render import HOME, address, log_address
 from rmctl.api.http.presentation import show
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.resources.records import effect_document
@@ -30,7 +30,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import job_key, label_problem, shown
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.event import CHRONICLE
-from rmctl.resources.records.messages import shortened
+from rmctl.resources.records.messages import scoped, shortened
 from rmctl.resources.registry import BY_NAME, stored_kind
 from rmctl.resources.resource import Resource
 from rmctl.resources.wire import to_wire
@@ -154,6 +154,8 @@ def detail(
     name = shown(resource.ref.kind, resource.key)
     tiers = fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
     reasons = why(tx, resource, explanation, _explain_pool(lines, resource) if isinstance(resource, Pool) else None)
+    if lines.limited_to is not None:
+        reasons = reasons.for_limited_caller()
     owned = sorted(resources.children(tx, resource.uid), key=lambda child: (child.ref.kind, child.name))
     projects = _projects_of_jobs(lines, resource)
     elsewhere = (*SHOWN_IN_FULL, "Jobs") if owned else SHOWN_IN_FULL

@@ -105,7 +105,7 @@ def ready(decision: Decision) -> tuple[str, str]:
 def test_every_job_gets_a_migration_with_its_strategy() -> None:
     drain = a_drain(strategy="overlap", strategies={"b/primary/db": "handover"}, reason="new kernel")
     first = decide(drain, a_view(here(a_job("web")), here(a_job("db"))))
-    reason = "drain/a: new kernel"
+    reason = "drain/a"
     assert asked(first) == [
         {"job": "b/primary/web", "strategy": "overlap", "reason": reason},
         {"job": "b/primary/db", "strategy": "handover", "reason": reason},
@@ -277,7 +277,7 @@ def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_leaves_no_gap(pe
     assert (asked(kept), told(kept), obstacles(kept)) == ([], [("b/primary/web", "stuck", reason)], ["LastReady"])
     assert len(asked(decide(a_drain(strategy="overlap"), view))) == 1
     (forced,) = asked(decide(a_drain(**FORCED), view))
-    assert (forced["force"], forced["reason"]) == (True, "drain/a: the disk fails")
+    assert (forced["force"], forced["reason"]) == (True, "drain/a")
 
 
 def test_a_move_that_has_become_the_last_ready_job_is_stuck_until_it_has_its_permit() -> None:
