@@ -116,7 +116,7 @@ def test_a_job_stays_while_its_other_copy_is_stopped_unless_a_person_forces_its_
     awaited(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
     node = nodes_of_jobs(fleet)["pair.primary.j0"]
     assert node is not None
-    reason = "is waiting: it is the last ready job, and pair/backup/j0 is not ready; --force does not wait"
+    reason = "stays: it is the last ready job, and pair/backup/j0 is not ready; --force does not wait"
     assert reason in fleet.rmctl("drain", node, "--dry-run").out
     ran = fleet.rmctl("drain", node, "--timeout", "1s")
     assert (ran.code, "pair/primary/j0" in ran.err) == (8, True), ran.err

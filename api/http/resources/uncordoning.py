@@ -10,7 +10,7 @@ from rmctl.api.http.problems import conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
 from rmctl.api.http.resources.references import References
-from rmctl.controllers.move_rules import is_past_return
+from rmctl.controllers.move_rules import has_had_turn, is_past_return
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
@@ -26,7 +26,6 @@ from rmctl.store.moving import drains
 
 UNCORDONED_ANNOTATION = "rmctl/uncordoned"
 """When the node was last opened. Written each time, so that a pass that is about to terminate its machine conflicts."""
-NOT_BEGUN = ("pending", "placing")
 
 
 class Outcome(NamedTuple):
@@ -96,7 +95,7 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
 def _of_move(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> Outcome:
     node, status = drain.spec.node, move.status
     own = move.labels.get(DRAIN_LABEL) == drain.uid
-    if status.phase in NOT_BEGUN:
+    if not has_had_turn(status.phase):
         if own or abort_moves:
             return Outcome(job, f"stays on {node}: its move had not begun", move)
         return Outcome(job, f"still moves away, as {move.ref} asks for")

@@ -150,7 +150,7 @@ def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None, obstacle: Ob
     if move is not None and seen.arrives_at(node):
         return jobs.entry(seen, "stuck", f"arrives from {move.status.source_node}, and then moves on", move.name)
     if obstacle is not None:
-        return jobs.stuck_job(seen, obstacle.reason, obstacle.message)
+        return jobs.stuck_job(seen, obstacle.reason, obstacle.predicate)
     no_fit = None if place is None or place.node is not None else jobs.stuck_job(seen, "NoFit", place.reason)
     if move is not None:
         return no_fit or jobs.moving_job(seen, move)

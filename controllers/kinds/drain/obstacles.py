@@ -11,6 +11,7 @@ from rmctl.controllers.disruption import Go, Request, Urgency, Wait
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.windows import opens_at
 from rmctl.controllers.messages import give_up_node
+from rmctl.controllers.move_rules import has_had_turn
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
@@ -22,13 +23,18 @@ from rmctl.resources.names import Ref, people
 
 IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing", "Moving"})
 """Deferrals that end without anyone's help."""
-UNDISTURBED = ("pending", "placing", "preparing")
-"""The phases of a move before it takes its permit."""
 
 
 class Obstacle(NamedTuple):
     reason: ObstacleReason
     message: str
+    is_clause: bool = False
+    """The message has its own subject, as in "it is the last ready job"."""
+
+    @property
+    def predicate(self) -> str:
+        """The message as it reads after the job's name."""
+        return f"is waiting: {self.message}" if self.is_clause else self.message
 
 
 @dataclass(frozen=True)
@@ -88,7 +94,7 @@ def _strategy(job: Job, spec: DrainSpec) -> Strategy:
 def _has_yet_to_leave(seen: JobSeen, job: Job, terms: Terms) -> bool:
     if not seen.here or job.deleting or job.status.node != terms.spec.node or job.status.phase == "backoff":
         return False
-    return seen.under_way is None or seen.under_way.status.phase in UNDISTURBED
+    return seen.under_way is None or not has_had_turn(seen.under_way.status.phase)
 
 
 def _obstacle(seen: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
@@ -109,7 +115,7 @@ def _waiting(answer: Go | Wait) -> Obstacle | None:
     """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
     if isinstance(answer, Go) or answer.reason == "Busy":
         return None
-    return Obstacle(answer.reason, f"is waiting: {disruption.explain(answer, 'move')}")
+    return Obstacle(answer.reason, disruption.explain(answer, "move"), is_clause=True)
 
 
 def _silent(terms: Terms) -> Obstacle | None:

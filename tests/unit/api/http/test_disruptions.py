@@ -121,7 +121,7 @@ def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(si
     site.run(a_job_entry(count=2), "ab", free="c")
     assert site.drain("a", **FORCE)["warnings"] == []
     site.set_status("web-2", conditions=())
-    reason = "is waiting: it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
+    reason = "it is the last ready job, and w/primary/web-2 is not ready; --force does not wait"
     assert fates(site.drain("a")) == [(None, False, reason)]
     forced = site.drain("a", **FORCE)
     assert fates(forced) == [("c", True, "")]
