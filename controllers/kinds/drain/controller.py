@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import ClassVar
 
-from rmctl.controllers.disruption import urgency_of_drain
+from rmctl.controllers.disruption import Urgency
 from rmctl.controllers.kinds.drain import jobs, report
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, find_obstacles
@@ -78,7 +78,7 @@ class _Watch:
 
     @property
     def terms(self) -> Terms:
-        urgency = urgency_of_drain(replace(self.drain, status=self.status), self.now)
+        urgency = Urgency.FORCED if self.status.force else Urgency.NORMAL  # beyond that, only `Busy` is waived
         timeout_seconds = self.status.timeout_ms / 1000
         return Terms(self.drain.spec, urgency, timeout_seconds, self.view.node, self.view.pool, self.now, self.late)
 

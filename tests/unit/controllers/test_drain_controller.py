@@ -17,7 +17,7 @@ from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainSpec, DrainStatus
-from rmctl.resources.kinds.job import Deferral, Job, JobSpec, JobStatus, MovePhase, Permit
+from rmctl.resources.kinds.job import Clock, Deferral, Job, JobSpec, JobStatus, MovePhase, Permit
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.migration import Abort, Migration, MigrationSpec, MigrationStatus, PhaseTimes
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
@@ -297,7 +297,8 @@ def test_a_move_is_prepared_while_another_job_holds_the_permit() -> None:
 @pytest.mark.parametrize("spec", [{"runToCompletion": True}, {"schedule": {"cron": "0 3 * * *"}}])
 @pytest.mark.parametrize("active", [True, False])
 def test_a_run_is_left_to_finish_and_takes_no_capacity_elsewhere(spec: dict[str, Any], active: bool) -> None:
-    view = a_view(here(serving(a_job("dump", active=active, **spec))), here(WEB), room=1)
+    dump = with_status(serving(a_job("dump", active=active, **spec)), schedule=Clock() if "schedule" in spec else None)
+    view = a_view(here(dump), here(WEB), room=1)
     decision = decide(a_drain(), view)
     assert told(decision)[0] == ("b/primary/dump", "stuck", "is running to completion; waiting up to 10m")
     assert [migration["job"] for migration in asked(decision)] == ["b/primary/web"]

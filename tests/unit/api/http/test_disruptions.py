@@ -15,7 +15,7 @@ from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import preview
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job import Deferral, JobStatus, Permit
+from rmctl.resources.kinds.job import Clock, Deferral, JobStatus, Permit
 from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -183,6 +183,7 @@ def test_a_deleted_secret_names_its_jobs_and_blocks_their_drain(site: Site, path
 @pytest.mark.parametrize("entry", [DUMP, a_job_entry("dump", schedule={"cron": "0 3 * * *"})])
 def test_a_run_is_neither_restarted_nor_moved_but_may_be_stopped_or_evicted(site: Site, entry: Any) -> None:
     site.run(entry, "a", free="b")
+    site.set_status("dump", schedule=Clock() if "schedule" in entry else None)
     path, now = "namespaces/default/jobs/w.primary.dump", {"restartedAt": "2026-03-02T12:00:00Z"}
     for refused in (site.served.patch(path, {"spec": now}), site.migrate("w/primary/dump")):
         assert (refused.status_code, "`rmctl stop w/primary/dump --now`" in refused.json()["message"]) == (409, True)
