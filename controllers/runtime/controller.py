@@ -10,6 +10,7 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
@@ -19,6 +20,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.records.origin import Origin
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 
@@ -39,6 +41,14 @@ class Reader(Protocol):
         ...
 
     def by_label(self, kind: str, key: str, value: str, project: str | None = None) -> Sequence[Resource[Any, Any]]: ...
+    def origin(self, resource: Resource[Any, Any]) -> Origin:
+        """How the current generation of the resource was written."""
+        ...
+
+    def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
+        """The image digests in an owner's history: first those of the `preferred` generation, then the newest."""
+        ...
+
     def allocations(
         self, *, uid: str | None = None, node: str | None = None, pool: str | None = None
     ) -> Sequence[Allocation]: ...

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.expansion import BUNDLE_LABEL, run_fingerprint, template_names
 from rmctl.controllers.peers import restarting_peers
 from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.bundle import Bundle
@@ -44,18 +45,20 @@ class BundleView:
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     domains: Mapping[str, Domain] = field(default_factory=dict)
     neighbours: Neighbours = Neighbours()
+    used_templates: Sequence[Template] = ()
+    """The resources behind `templates`."""
+    change: Change = field(default_factory=Change)
 
 
 def observe(bundle: Bundle, reader: Reader) -> BundleView:
     jobs = tuple(job for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
-    templates = {}
-    for name in template_names(bundle.spec):
-        found = reader.find(Ref("template", name, bundle.project))
-        if isinstance(found, Template) and not found.deleting:
-            templates[name] = found.spec
+    named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
+    used = [template for template in named if isinstance(template, Template) and not template.deleting]
+    templates = {template.name: template.spec for template in used}
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
-    return BundleView(jobs, templates, domains, _read_neighbours(bundle, jobs, templates, reader))
+    neighbours = _read_neighbours(bundle, jobs, templates, reader)
+    return BundleView(jobs, templates, domains, neighbours, used, observe_change(bundle, used, reader))
 
 
 def _read_neighbours(
@@ -101,13 +104,6 @@ def is_restarting(job: Job) -> bool:
     """Whether the job has new addresses of other jobs, and has not been reconciled since."""
     seen = job.status.observed_generation == job.generation or job.status.phase not in ("starting", "running")
     return not seen and bool(restarting_peers(job.spec, job.status.peers))
-
-
-def serving(job: Job) -> bool:
-    """Whether an instance of the job is ready, whether its spec is old or new."""
-    found = conditions.find(job.status.conditions, "Ready")
-    ready = job.status.kept or (found is not None and found.status == "True")
-    return ready and job.status.phase == "running"
 
 
 def is_ready(job: Job) -> bool:

@@ -1,0 +1,47 @@
+"""How far the bundles and node services that use a template are with its current generation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal
+
+from rmctl.controllers.expansion import template_names
+from rmctl.controllers.service_jobs import template_name
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus
+from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceStatus
+from rmctl.resources.kinds.rollout import RolloutProgress
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.names import Ref
+
+Stage = Literal["rolling", "paused", "halted", "done"]
+
+
+def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
+    used = template_names(user.spec) if isinstance(user, Bundle) else (template_name(user.name, user.spec),)
+    if user.deleting or template.name not in used:
+        return "done"
+    if user.status.templates.get(template.name) != template.generation:
+        return "rolling"
+    return _stage(user.status.rollout)
+
+
+def templates_to_wake(
+    user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Iterable[Template] = ()
+) -> tuple[Ref, ...]:
+    """The templates that need a reconcile when the user's status is replaced by this one.
+
+    A template may have thousands of users, and reads them all. Only the user that it awaits reports normal progress.
+    """
+    before, project = user.status, user.project or PROJECT
+    stages = {_stage(before.rollout), _stage(status.rollout)}
+    names = {name for name in before.templates if user.deleting or name not in status.templates}
+    if len(stages) > 1 or before.templates != status.templates:
+        names |= {template.name for template in templates if template.status.awaited == str(user.ref)}
+        names |= set(status.templates) if stages & {"paused", "halted"} else set()
+    return tuple(Ref("template", name, project) for name in sorted(names))
+
+
+def _stage(rollout: RolloutProgress) -> Stage:
+    if rollout.halt is not None:
+        return "halted"
+    return "paused" if rollout.is_paused else "rolling" if rollout.is_active else "done"
