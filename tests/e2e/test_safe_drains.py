@@ -204,6 +204,23 @@ def test_a_drain_and_a_rollout_take_turns(fleet: Fleet, tmp_path: Path) -> None:
     assert (node in nodes_of_jobs(fleet), history.fewest_ready()) == (False, 2)
 
 
+def test_co_located_jobs_leave_a_drained_node_while_one_of_them_is_being_updated(fleet: Fleet) -> None:
+    def pair(version: str) -> str:
+        entries = a_job_entry("app", coLocateWith=["log"], env={"VERSION": version}), a_job_entry("log")
+        return json.dumps(a_document("bundle", "w", a_bundle(*entries, pool="default")))
+
+    fleet.agent("a", "--capacity", "2")
+    succeed(fleet, "apply", "-f", "-", "--wait", stdin=pair("1"))
+    succeed(fleet, "drain", "a", "--no-wait")
+    succeed(fleet, "apply", "-f", "-", stdin=pair("2"))
+    succeed(fleet, "wait", "job/w/primary/app", "--for=jsonpath={.status.deferred.reason}=NoFit")
+    fleet.agent("b", "--capacity", "2")
+    succeed(fleet, "reconcile", "job/w/primary/app")
+    succeed(fleet, "drain", "a", "--timeout", "1m")
+    succeed(fleet, "wait", "job/w/primary/app", "job/w/primary/log")
+    assert nodes_of_jobs(fleet) == ["b", "b"]
+
+
 def test_a_job_of_an_evicted_machine_restarts_without_waiting_for_its_loss(cloud: tuple[Fleet, Ec2]) -> None:
     """Its node is never lost, since the agent outlives the machine here. Only the eviction can move the job."""
     fleet, site = cloud

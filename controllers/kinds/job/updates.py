@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from rmctl.controllers.disruption import Request, Urgency, Wait
+from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import clock, ends, messages, move_start, moves, permits
-from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.recovery import updated, with_new_run, without_failures
@@ -145,7 +145,8 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
     policy = view.policy(view.pool)
     lacking = {refusal.node: f"{messages.REFUSED}{refusal.reason}" for refusal in refusals}
     status = updated(builder.status, refusals=(), excluded_node=None, excluded_reason=None)
-    with view.fleet.without([*(own.id for own in view.allocations), *_claims_being_replaced(builder)]) as fleet:
+    leaving = [*_claims_being_replaced(builder), *_claims_of_followers(builder, claim.node)]
+    with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         pinned = replace(request, pin=request.pin or preferred or claim.node)
         result = place(pinned, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
@@ -173,6 +174,15 @@ def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
             and (job.spec.entry != entry or view.budget.all_at_once)
         )
     ]
+
+
+def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
+    """The claims of co-located jobs that a drain moves once this one has stopped. Each would wait for the other."""
+    mates = co_located(builder.job, builder.view.sibling_jobs) if is_drained(builder, node) else []
+    answer = permits.ask(builder, Request("move")) if mates else None
+    if isinstance(answer, Wait) and answer.reason != "Busy":
+        return []
+    return [mate.status.instance_id for mate in mates if mate.status.instance_id is not None]
 
 
 def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
