@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.kinds.node_service import VERSION_LABEL, NodeServiceController, version_of
 from rmctl.controllers.placement_requests import policy_of, request_for
+from rmctl.controllers.planning.change_warnings import keeps_running
 from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
@@ -50,4 +52,5 @@ def _previews(reader: SnapshotReader, service: NodeService, planned: PlannedFlee
             yield Preview(people(name), answer.node, answer.tier, "", "restarts" if claims else "placed")
         else:
             why = next((one.text for one in found.rejections), "takes no job")
-            yield Preview(people(name), None, None, f"{node.name} {why}")
+            warnings = (keeps_running(node.name),) if job is not None and is_serving(job) else ()
+            yield Preview(people(name), None, None, f"{node.name} {why}", warnings=warnings)

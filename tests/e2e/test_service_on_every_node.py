@@ -50,6 +50,11 @@ def test_a_service_runs_once_on_every_node_and_no_drain_waits_for_it() -> None:
             assert fleet.rmctl("wait", "pool/default", f"--for=jsonpath={waiting}").code == 0
             assert on(fleet, node) == {"ship": 1, "many": 3}
 
+        service = json.loads(fleet.rmctl("get", "node-service/ship", "-o", "json").out)
+        service["spec"]["job"]["requirements"]["requiredMemoryMiB"] = 10_000_000
+        planned = fleet.rmctl("plan", "-f", "-", stdin=json.dumps({**service, "metadata": {"name": "ship"}}))
+        assert "ship/primary/a would keep running on a with its old spec until the new one fits" in planned.err, planned
+
         assert fleet.rmctl("delete", "bundle/many").code == 0
         drained = fleet.rmctl("drain", "b", "--timeout", "60s")
         assert drained.code == 0, drained.err

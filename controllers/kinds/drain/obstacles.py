@@ -1,4 +1,4 @@
-"""Why jobs cannot leave a drained node now, wherever there is capacity. A drain and its dry run both ask here."""
+"""Why jobs cannot leave a drained node now, wherever there is capacity, for both a drain and its dry run."""
 
 from __future__ import annotations
 
