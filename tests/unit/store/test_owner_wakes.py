@@ -9,7 +9,21 @@ import pytest
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Clock, Job, JobStatus, LastExit, Refusal, Restarts, Run, TakenFrom
+from rmctl.resources.kinds.job import (
+    Clock,
+    Deferral,
+    FailedReplacement,
+    Job,
+    JobStatus,
+    LastExit,
+    PendingStop,
+    Permit,
+    Refusal,
+    Restarts,
+    Run,
+    TakenFrom,
+)
+from rmctl.resources.kinds.job_references import Place
 from rmctl.store.write_hooks import concerns_owner
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
@@ -32,6 +46,8 @@ OTHERS: dict[str, Any] = {
     "ready_at": 7.0,
     "ports": ("7",),
     "peers": {"db": "10.0.0.9:7"},
+    "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
+    "pending_stops": (PendingStop(instance="i", since=7.0),),
     "gpu_index": 7,
     "devices": ("gpu-7",),
     "reservation": TakenFrom(name="r", uid="r"),
@@ -54,6 +70,10 @@ OTHERS: dict[str, Any] = {
     "machines_at": (7.0,),
     "planned_at": 7.0,
     "kept": True,
+    "disruption": Permit(cause="update", since=7.0, deadline=77.0, instance="i"),
+    "deferred": Deferral(cause="update", reason="Busy", message="waiting"),
+    "failed_replacement": FailedReplacement(fingerprint="other", reason="exit 1"),
+    "restarted_at": 7.0,
     "files_generation": 7,
     "next_node": "n",
     "data_node": "n",
