@@ -26,7 +26,7 @@ def routes(services: Services, threads: Threads) -> list[Route]:
         *ReconcileRoutes(threads).routes(),
         *PromotionRoutes(threads).routes(),
         *UndoRoutes(services, threads).routes(),
-        *InterruptionRoutes(threads).routes(),
+        *InterruptionRoutes(services, threads).routes(),
         *HoldRoutes(services, threads).routes(),
         *DrainRoutes(services, threads).routes(),
         *EffectRoutes(threads).routes(),
