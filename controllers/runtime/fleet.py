@@ -14,7 +14,7 @@ from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.controllers.runtime.problems import Problems
 from rmctl.controllers.runtime.waiting_line import Waiting, WaitingLine
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
-from rmctl.placement.filters import DEDICATED, accepts_some_tenant
+from rmctl.placement.filters import DEDICATED, UNUSABLE, accepts_some_tenant
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
@@ -301,7 +301,8 @@ class Fleet:
         after = self.view.node(name)
         if before != after:
             self.touched.add(("pool", node.spec.pool))
-            if before is None or after is None or not less_open(before, after):
+            opened = before is None or after is None or not less_open(before, after)
+            if opened or (self._services and _is_usable(after) and not _is_usable(before)):
                 self.gained.add(node.spec.pool)
 
     def _view_of(self, node: Node) -> NodeView:
@@ -370,6 +371,11 @@ def less_open(before: NodeView, after: NodeView) -> bool:
     if not gone:
         return True
     return not accepts_some_tenant(after.no_schedule) and not any(reason.startswith(DEDICATED) for reason in gone)
+
+
+def _is_usable(node: NodeView | None) -> bool:
+    """Whether node services can run there. They also do on a node that is cordoned or drained."""
+    return node is not None and set(node.no_schedule).isdisjoint(UNUSABLE)
 
 
 def node_of(machine: NewMachine) -> NodeView:
