@@ -104,8 +104,9 @@ class RolloutLaws:
         unready = [other.name for other, _ in earlier if other.uid not in self._ready]
         if len(unready) >= update.max_unavailable:
             self._world.fail(f"{job.ref} receives a version with which {unready} are not ready")
-        waited = now - min((release.at for release in current), default=now)
-        if 0 < waited < (update.min_ready_seconds or 0) - ROUNDING_SECONDS:
+        waited = now - min((release.at for _, release in earlier), default=now)
+        is_later_batch = any(release.at < now for release in current)
+        if is_later_batch and waited < (update.min_ready_seconds or 0) - ROUNDING_SECONDS:
             self._world.fail(f"{job.ref} changes {waited:.1f} s after the first batch, before minReadySeconds")
 
     def _is_undo(self, owner: Owner) -> bool:
@@ -168,7 +169,7 @@ class RolloutLaws:
                 self._world.fail(f"{job.ref} starts with the digest {requested}, and its version has {pinned}")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """Every rollout is done, halted or paused, and every undo has been decided."""
+        """Every rollout is done, halted or paused, and no halt is still waiting for its undo."""
         for owner in self._world.watcher.owners.values():
             rollout = owner.status.rollout
             jobs = [job for job in self._world.watcher.jobs.values() if job.owner == owner.uid]
@@ -179,8 +180,8 @@ class RolloutLaws:
             if not rollout.is_active and self._world.mix is not None:
                 yield from (f"{job.ref} has missed a completed rollout" for job in jobs if _is_outdated(owner, job))
         for guard in undo_guards.list_open(tx):
-            if not any(self._world.watcher.owners[member.uid].status.rollout.is_paused for member in guard.members):
-                yield f"the undo guard {guard.id} is still open"
+            if any(self._world.watcher.owners[member.uid].status.rollout.halt for member in guard.members):
+                yield f"the undo guard {guard.id} has not acted on its halted rollout"
 
 
 def _is_service(job: Job) -> bool:
