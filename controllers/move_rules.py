@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from rmctl.resources import conditions
-from rmctl.resources.kinds.job import Job, MovePhase
+from rmctl.resources.kinds.job import MovePhase
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.records.messages import NOT_READY
 
@@ -23,10 +22,6 @@ UP: dict[Strategy, TargetState] = {"stopThenStart": "prepared", "overlap": "read
 """The state of the target in which the source may stop."""
 _PROGRESS: tuple[TargetState, ...] = ("none", "ordered", "prepared", "runs", "ready", "offers", "applied")
 Order = Literal["prepare", "begin", "start", "pause", "apply", "resume", "stop source", "stop target"]
-
-
-COMING = frozenset({"starting", "running", "stopping", "backoff"})
-"""Phases of a job that is probably ready soon."""
 
 
 class Seen(NamedTuple):
@@ -41,16 +36,6 @@ class Seen(NamedTuple):
     late: bool = False
     abort: str = ""
     """Why the move is not wanted any more."""
-
-
-def is_down(copy: Job) -> bool:
-    """Whether a copy of a job does not serve, so that the other one must not be interrupted.
-
-    One that has completed has done its work, and one by the clock runs for itself.
-    """
-    ready = conditions.find(copy.status.conditions, "Ready")
-    serves = ready is not None and ready.status == "True" and copy.status.phase not in ("dormant", "dropped")
-    return not (serves or copy.deleting or copy.status.phase == "completed" or copy.spec.schedule is not None)
 
 
 def has_had_turn(phase: MovePhase) -> bool:

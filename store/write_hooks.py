@@ -53,6 +53,9 @@ def after_write(tx: Tx, resource: Resource[Any, Any]) -> None:
             change = ledger.block if resource.spec.cancel is None else ledger.unblock
             change(tx, resource.spec.node, ledger.DRAINING, str(resource.ref))
             queue.enqueue(tx, Ref("node", resource.spec.node))
+            for claim in ledger.list_allocations(tx, node=resource.spec.node):
+                if claim.owner.kind == "reservation":  # it moves before the drain's migrations look for targets
+                    queue.enqueue(tx, claim.owner)
         case Interruption():
             change = ledger.block if resource.in_force else ledger.unblock
             change(tx, resource.name, ledger.DRAINING, str(resource.ref))

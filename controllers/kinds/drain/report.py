@@ -34,7 +34,7 @@ def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: flo
 def staying(reservation: Reservation) -> StayingReservation:
     end = reservation.status.end
     until = "" if end is None else f" until {rfc3339(end)}"
-    reason = f"keeps its capacity{until}; a drain does not move reservations: `rmctl delete {reservation.ref}` ends it"
+    reason = f"keeps its capacity{until}, unless it fits on another node; `rmctl delete {reservation.ref}` ends it"
     return StayingReservation(name=reservation.name, project=reservation.project, reason=reason)
 
 

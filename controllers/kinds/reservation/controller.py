@@ -104,7 +104,8 @@ class ReservationController:
             decision = self._decide(resource, replace(view, allocations=()), facts)
             return replace(decision, claims=(*_release(view.allocations), *decision.claims))
         if view.allocations and current and not requests.is_damaged(view.allocations, view.fleet, view.lost):
-            return _report_booking(resource, view, view.allocations, now)
+            moved = _leave_drained_nodes(resource, view, facts, now)
+            return moved or _report_booking(resource, view, view.allocations, now)
         if status.phase == "expired" and current:
             before = conditions.find(status.conditions, "Booked")
             message = ENDED if before is None else before.message
@@ -118,6 +119,25 @@ class ReservationController:
         return _place(resource, view, facts, now)
 
 
+def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision | None:
+    """Book again elsewhere, so that the holder's jobs can move into the reservation. This preempts nothing."""
+    drained = requests.drained_nodes(view.allocations, view.fleet)
+    if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
+        return None
+    policy = placement_requests.policy_of(view.pool.spec, view.scheduling, archived=view.pool.deleting)
+    with view.fleet.without(_own_claims(resource, view)) as fleet:
+        context = PlacerContext(fleet, policy, now, facts.seed, facts.excluded, [resource], view.scheduling)
+        answer = PLACERS[Inline.id].place(resource, context)
+    if not isinstance(answer, Placed):
+        return None
+    return _book(view, answer, _report_booking(resource, view, answer.allocations, now))
+
+
+def _own_claims(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
+    booked = (allocation.id for allocation in view.allocations)
+    return (*booked, *requests.claims_inside(resource, view.allocations, view.fleet))
+
+
 def _place(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision:
     if view.pool is None:
         return _wait(resource, view, now, "NoPool", missing_pool(resource.spec.pool, "reservation"))
@@ -125,11 +145,10 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         message = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
     policy = placement_requests.policy_of(view.pool.spec, view.scheduling, archived=view.pool.deleting)
-    own = (*(one.id for one in view.allocations), *requests.claims_inside(resource, view.allocations, view.fleet))
     room: Room | None = None
     placements = () if view.lost else requests.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
-    with view.fleet.without(own) as fleet:
+    with view.fleet.without(_own_claims(resource, view)) as fleet:
         line = _queue_with(resource, view)
         context = PlacerContext(fleet, policy, now, facts.seed, excluded, line, view.scheduling)
         placer = PLACERS[Inline.id if resource.spec.preempts else view.scheduling.placer]
@@ -215,7 +234,7 @@ def _report_booking(
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
     drained = requests.drained_nodes(allocations, view.fleet)
     if drained:
-        until += f"; no job can use it on {', '.join(drained)} until `rmctl uncordon {' '.join(drained)}`"
+        until += f"; fits on no other node, and no job can use it until `rmctl uncordon {' '.join(drained)}`"
     if started:
         ready = condition("Ready", True, "Active", f"is active on {places}{until}")
     else:
@@ -234,7 +253,7 @@ def _report_booking(
         booked_generation=resource.generation,
     )
     next_change = end if started else start
-    if drained:  # an uncordon does not enqueue reservations
+    if drained:  # capacity may become free elsewhere
         next_change = now + RETRY_SECONDS if next_change is None else min(next_change, now + RETRY_SECONDS)
     reported = resource.status.phase == "active" and resource.status.booked_generation == resource.generation
     return Decision(

@@ -189,7 +189,7 @@ def test_a_reservation_keeps_a_machine_and_is_named() -> None:
     assert phase_of(waits) == "waiting"
     assert isinstance(waits.status, DrainStatus)
     assert waits.status.reservations[0].reason == (
-        "keeps its capacity until 2026-03-02T12:01:00Z; a drain does not move reservations: "
+        "keeps its capacity until 2026-03-02T12:01:00Z, unless it fits on another node; "
         "`rmctl delete reservation/night` ends it"
     )
     kept = decide(a_drain(), a_view(reservations=(night,)))

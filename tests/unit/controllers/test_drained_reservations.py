@@ -1,4 +1,4 @@
-"""A reservation stays on a drained node, and says that no job can use it there."""
+"""A reservation leaves a drained node, or says that no job can use it there."""
 
 from __future__ import annotations
 
@@ -19,9 +19,23 @@ def test_a_reservation_names_its_drained_node_until_that_is_uncordoned(tmp_path:
         assert world.says("night") == (
             "True",
             "Active",
-            "is active on a; no job can use it on a until `rmctl uncordon a`",
+            "is active on a; fits on no other node, and no job can use it until `rmctl uncordon a`",
         )
         world.store.write(lambda tx: drains.reopen(tx, "a", "rebooted"))
         world.clock.time += RETRY_SECONDS
         world.run_due()
         assert (world.says("night"), world.places("night")) == (("True", "Active", "is active on a"), ["a-0"])
+
+
+def test_a_reservation_leaves_a_drained_node_without_stopping_its_job_or_changing_its_end(tmp_path: Path) -> None:
+    with closing(ReservationWorld(tmp_path, a=1)) as world:
+        world.reserve("night", 1, durationSeconds=3600)
+        world.settle()
+        assert world.job("train", "night", "a-0")
+        end = world.find("night").status.end
+        world.node("b", 1)
+        world.settle(60)
+        world.store.write(lambda tx: drains.request(tx, "a", {}))
+        world.run_due()
+        assert (world.places("night"), world.find("night").status.end, world.leaving()) == (["b-0"], end, [])
+        assert world.job("train-moved", "night", "b-0")

@@ -162,7 +162,7 @@ def test_a_dry_run_names_the_reservations_that_stay(site: Site) -> None:
     site.served.store.write(reserve)
     assert site.drain("b")["warnings"] == [
         (
-            "reservation/night stays on b and keeps its capacity; a drain does not move reservations: "
+            "reservation/night stays on b and keeps its capacity, unless it fits on another node; "
             "`rmctl delete reservation/night` ends it"
         )
     ]
