@@ -129,7 +129,7 @@ class DrainStatus(Status):
     jobs: tuple[DrainedJob, ...] = ()
     """The progress of each job."""
     reservations: tuple[StayingReservation, ...] = ()
-    """The reservations that hold capacity on the node. A drain does not move them, and they keep the instance from
+    """The reservations that still hold capacity on the node, because they fit on no other. They keep the instance from
     being terminated."""
     reason: str = ""
     """`spec.reason` while the drain is in progress, and its result afterwards."""
