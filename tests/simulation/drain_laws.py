@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 ROUNDING_SECONDS = 0.002
 """A status keeps milliseconds."""
+TIMEOUT_MARGIN_SECONDS = 5.0
 
 
 class DrainLaws:
@@ -36,6 +38,8 @@ class DrainLaws:
         """When each node was last opened by a person."""
         self._ended: set[str] = set()
         """Nodes whose machines are to be terminated."""
+        self._terminated: set[str] = set()
+        """The same nodes, by name."""
 
     def written(self, resource: Resource[Any, Any]) -> None:
         match resource:
@@ -63,9 +67,32 @@ class DrainLaws:
             case _:
                 pass
 
-    def is_taken(self, node: str) -> bool:
-        """Whether the provider has announced to take the machine."""
-        return "interruption" in self._closed[node]
+    def latest(self, node: str) -> Drain:
+        return self._drains[node]
+
+    def check_timeouts(self) -> None:
+        """Every drain ends by its timeout, or begins to terminate its node. To be called between faults."""
+        for drain in self._drains.values():
+            late = self._world.scheduler.now - (drain.status.ends_at or math.inf)
+            if drain.runs and drain.status.phase in ("migrating", "waiting") and late > TIMEOUT_MARGIN_SECONDS:
+                self._world.fail(f"{drain.ref} is still {drain.status.phase} {late:.0f} s after its timeout")
+
+    def was_drained(self, node: str | None) -> bool:
+        return node in self._drains
+
+    def forced_share_elapsed(self, node: str | None) -> float:
+        """How much of the timeout of the node's forced drain has passed; -1 if it has no such drain in progress."""
+        drain = self._drains.get(node or "")
+        if drain is None or not drain.runs or not (drain.spec.force or drain.status.force):
+            return -1.0
+        started, ends_at = drain.status.started, drain.status.ends_at
+        if started is None or ends_at is None:
+            return 0.0
+        return max(self._world.scheduler.now - started, 0.0) / (ends_at - started) if ends_at > started else 1.0
+
+    def evicts(self, node: str | None) -> bool:
+        """Whether a forced drain of the node has timed out, or its machine is being terminated."""
+        return node in self._terminated or self.forced_share_elapsed(node) >= 1 - ROUNDING_SECONDS
 
     def _check_times(self, drain: Drain) -> None:
         """The start of a drain never changes, and its end never moves back."""
@@ -85,6 +112,7 @@ class DrainLaws:
         if node.status.terminate is None or node.uid in self._ended:
             return
         self._ended.add(node.uid)
+        self._terminated.add(node.name)
         self._world.counts["machines ended"] += 1
         drain = self._drains.get(node.name)
         here = (one for one in self._world.watcher.allocations.values() if one.node == node.name)

@@ -18,6 +18,8 @@ from rmctl.resources.resource import Kept, Resource
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from tests.simulation.disruption_laws import LASTING_DEFERRALS
+from tests.simulation.machine import is_bound_to_exit
 from tests.support.cached_rows import stale_rows
 from tests.support.ledger_totals import sum_claims
 
@@ -30,7 +32,7 @@ WAKE_SECONDS = 7.0
 DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
-QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken"})
+QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broken", "Scheduled"})
 """Reasons of Ready with which a job may stay for good."""
 CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Further reasons for a job that keeps exiting by itself."""
@@ -51,13 +53,13 @@ class FinalChecks:
             server.store.writer.catch_up()
         return server
 
-    def problems(self) -> list[str]:
-        """Why the fleet is not settled; empty once it is."""
+    def first_problem(self) -> str | None:
+        """Why the fleet is not settled; None once it is."""
         server = self._informed_server()
         if server is None or server.manager is None:
-            return ["there is no server"]
+            return "there is no server"
         with self._world.committed() as tx:
-            return list(self._problems(tx, server))
+            return next(self._problems(tx, server), None)
 
     def check_in_calm(self) -> None:
         """Between faults: every node has a pass ahead of it, and the fleet view equals the store."""
@@ -120,6 +122,9 @@ class FinalChecks:
         yield from (f"{a.id} is a claim without an owner" for a in ledger.list_allocations(tx) if a.uid not in uids)
         yield from self._world.watcher.moves.leftovers(tx)
         yield from self._world.watcher.drains.leftovers(tx)
+        yield from self._world.watcher.disruptions.leftovers()
+        yield from self._world.watcher.rollouts.leftovers(tx)
+        yield from self._world.watcher.lists.leftovers()
         yield from self._world.watcher.spares.leftovers(tx)
         yield from self._world.watcher.peers.leftovers(tx)
         yield from self._world.watcher.services.leftovers(tx)
@@ -149,7 +154,7 @@ class FinalChecks:
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is None or (ready.status != "True" and not (ready.reason and ready.message)):
             yield f"{resource.ref} is not ready and does not say why: {ready}"
-        elif resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING:
+        elif resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING | LASTING_DEFERRALS:
             yield f"{resource.ref} is {ready.reason}: {ready.message}"
 
     def _ledger(self, tx: Tx) -> Iterator[str]:
@@ -233,9 +238,11 @@ def _job(job: Some, living: list[str]) -> Iterator[str]:
     ready = conditions.find(job.status.conditions, "Ready")
     if ready is None:
         return
-    steady = "exits" not in job.spec.parameters
+    steady = not is_bound_to_exit(job.spec)
     if ready.reason == "Starting" and not all(job.spec.peers.values()) and not living:
         return  # the laws of peers check that it waits for an address that does not exist
+    if job.status.kept and job.status.deferred is not None and living == [job.status.instance_id]:
+        return  # the laws of disruptions check the reason
     if ready.reason not in QUIET and (steady or ready.reason not in CHANGING):
         yield f"{job.ref} is {ready.reason}: {ready.message}"
     wanted = [job.status.instance_id] if ready.reason == "Running" else []
