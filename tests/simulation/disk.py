@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from sqlalchemy import Engine, event
+from sqlalchemy import Connection, Engine, event
 
 from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import prepare
@@ -128,6 +128,12 @@ class Disk:
                 connection.deserialize(_template())
 
         self._on_connect = _tell
+        self._checked_out: list[Connection] = []
+        if file:
+            event.listen(self.engine, "engine_connect", self._opened)
+
+    def _opened(self, connection: Connection) -> None:
+        self._checked_out.append(connection)
 
     @functools.cached_property
     def beside(self) -> PinnedConnection:
@@ -164,6 +170,9 @@ class Disk:
             connection.execute(f"PRAGMA max_page_count={pages}")
 
     def close(self) -> None:
+        for held in self._checked_out:
+            if not held.closed:
+                held.invalidate()  # or the pool would roll back a closed database when the run is collected
         self.engine.dispose()
         event.remove(self.engine, "connect", self._on_connect)
         for connection in self._all:
