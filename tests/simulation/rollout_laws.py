@@ -48,6 +48,8 @@ class RolloutLaws:
     def __init__(self, world: World) -> None:
         self._world = world
         self._releases: dict[str, Release] = {}
+        self._first_released_at: dict[tuple[object, ...], float] = {}
+        """By group and version. A job that is down can be the first batch too."""
         self._ready: set[str] = set()
         """Jobs whose latest status says that they are ready with their version."""
         self._released_now: list[Job] = []
@@ -78,6 +80,7 @@ class RolloutLaws:
             return
         self._released_now.append(job)
         self._releases.pop(job.uid, None)
+        self._first_released_at.setdefault(_group_version(job, version), self._world.scheduler.now)
         self._ready.discard(job.uid)
         if ready_instance(before) is not None and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
@@ -104,7 +107,7 @@ class RolloutLaws:
         unready = [other.name for other, _ in earlier if other.uid not in self._ready]
         if len(unready) >= update.max_unavailable:
             self._world.fail(f"{job.ref} receives a version with which {unready} are not ready")
-        waited = now - min((release.at for _, release in earlier), default=now)
+        waited = now - self._first_released_at[_group_version(job, version)]
         is_later_batch = any(release.at < now for release in current)
         if is_later_batch and waited < (update.min_ready_seconds or 0) - ROUNDING_SECONDS:
             self._world.fail(f"{job.ref} changes {waited:.1f} s after the first batch, before minReadySeconds")
@@ -182,6 +185,10 @@ class RolloutLaws:
         for guard in undo_guards.list_open(tx):
             if any(self._world.watcher.owners[member.uid].status.rollout.halt for member in guard.members):
                 yield f"the undo guard {guard.id} has not acted on its halted rollout"
+
+
+def _group_version(job: Job, version: str) -> tuple[object, ...]:
+    return job.owner, "" if job.spec.node_service else job.spec.entry, version
 
 
 def _is_service(job: Job) -> bool:
