@@ -20,7 +20,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import nodes
 from rmctl.store.db.transaction import Tx
-from tests.simulation.machine import CONFIG_FILE
+from tests.simulation.machine import CONFIG_FILE, lacks_image_or_secret
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -237,6 +237,8 @@ class DisruptionLaws:
                 yield from self._old_files(job)
                 continue
             covered = any(ready_instance(other) for other in jobs if other is not job and same_group(job, other))
+            if deferred.reason in ("NoImage", "NoSecret") and lacks_image_or_secret(job.spec):
+                continue
             if deferred.reason not in LASTING_DEFERRALS or (deferred.reason == "LastReady" and covered):
                 yield f"{job.ref} still defers its {deferred.cause}: {deferred.reason}, {deferred.message}"
 

@@ -19,7 +19,7 @@ from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.simulation.disruption_laws import LASTING_DEFERRALS
-from tests.simulation.machine import is_bound_to_exit
+from tests.simulation.machine import is_bound_to_exit, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
 from tests.support.ledger_totals import sum_claims
 
@@ -36,6 +36,8 @@ QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broke
 """Reasons of Ready with which a job may stay for good."""
 CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Further reasons for a job that keeps exiting by itself."""
+LACKING = frozenset({"NoImage", "NoSecret"})
+"""A paused or halted rollout can leave a job with a version that cannot start."""
 QUIET_BUNDLES = frozenset({"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut"})
 Some = Resource[Any, Any]
 
@@ -106,7 +108,8 @@ class FinalChecks:
         stored: list[Some] = [r for kind in BY_KIND for r in resources.list_all(tx, kind)]
         yield from self._specs({r.name: r for r in stored if r.ref.kind == "bundle"})
         for effect in effects.list_all(tx):
-            if not effect.final:
+            job = self._world.watcher.jobs.get(effect.uid)
+            if not effect.final and not (job is not None and lacks_image_or_secret(job.spec)):
                 yield f"{effect.id} is {effect.state}: {effect.error}"
         for row in queue.list_all(tx):
             if row.errors:
@@ -154,7 +157,9 @@ class FinalChecks:
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is None or (ready.status != "True" and not (ready.reason and ready.message)):
             yield f"{resource.ref} is not ready and does not say why: {ready}"
-        elif resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING | LASTING_DEFERRALS:
+        elif (
+            resource.ref.kind == "bundle" and ready.reason not in QUIET_BUNDLES | CHANGING | LASTING_DEFERRALS | LACKING
+        ):
             yield f"{resource.ref} is {ready.reason}: {ready.message}"
 
     def _ledger(self, tx: Tx) -> Iterator[str]:
@@ -241,6 +246,8 @@ def _job(job: Some, living: list[str]) -> Iterator[str]:
     steady = not is_bound_to_exit(job.spec)
     if ready.reason == "Starting" and not all(job.spec.peers.values()) and not living:
         return  # the laws of peers check that it waits for an address that does not exist
+    if lacks_image_or_secret(job.spec) and not living and ready.reason in {"Starting", *LACKING}:
+        return
     if job.status.kept and job.status.deferred is not None and living == [job.status.instance_id]:
         return  # the laws of disruptions check the reason
     if ready.reason not in QUIET and (steady or ready.reason not in CHANGING):

@@ -12,7 +12,7 @@ from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import NODE_SHUTDOWN, ExitCause
-from tests.simulation.images import ImageCache
+from tests.simulation.images import MISSING_IMAGE, ImageCache
 from tests.simulation.output import Output
 
 if TYPE_CHECKING:
@@ -28,6 +28,11 @@ REFUSED_TEXT = "refused"
 """The agent cannot write a configuration file with this text for a running instance."""
 BAD_TEXT_SECONDS = 0.5
 REASONS = {"stopped": STOPPED, "fenced": FENCED, "nodeLost": RESTARTED, "nodeShutdown": NODE_SHUTDOWN}
+
+
+def lacks_image_or_secret(spec: JobSpec) -> bool:
+    """The simulation has no secrets, and never publishes the missing image."""
+    return spec.image == MISSING_IMAGE or bool(spec.secret_env)
 
 
 def is_bound_to_exit(spec: JobSpec) -> bool:

@@ -12,7 +12,7 @@ from tests.simulation.profiles import PROFILES
 DEFECTS = {defect.name: defect for defect in listed()}
 CHEAP = (
     "skip_replace_cleanup", "no_token", "lost_view_update", "begin_before_end",
-    "drain_closes_late", "prospective_uncounted", "exit_code_before_cause",
+    "drain_closes_late", "prospective_uncounted", "exit_code_before_cause", "stop_without_permit", "halt_ignored",
 )  # fmt: skip
 """Defects that are found within few seeds; `./dev defects` runs all."""
 PROMISED = {
