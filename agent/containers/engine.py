@@ -257,12 +257,17 @@ class Engine:
         answer = self._request("GET", f"/containers/{name}/logs", {"since": f"{since:.9f}", **BOTH_STREAMS})
         return b"".join(data for _, data in self._frames(answer))
 
-    def execute(self, name: str, command: Sequence[str], given: bytes = b"") -> Generator[tuple[int, bytes], None, int]:
+    def execute(
+        self, name: str, command: Sequence[str], given: bytes = b"", env: Sequence[str] = ()
+    ) -> Generator[tuple[int, bytes], None, int]:
         """Run a command in a running container. Yields its output, each with 1 for stdout or 2 for stderr.
 
-        `given` is its standard input. Returns the exit code. Raises EngineError.
+        `given` is its standard input, and `env` has additional variables as NAME=VALUE. Returns the exit code.
+        Raises EngineError.
         """
         settings = {"AttachStdin": bool(given), "AttachStdout": True, "AttachStderr": True, "Cmd": list(command)}
+        if env:
+            settings["Env"] = list(env)
         made = self._ask("POST", f"/containers/{name}/exec", body=settings)
         try:
             started = f"/exec/{made['Id']}"

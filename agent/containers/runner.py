@@ -39,6 +39,8 @@ KILLED = 128 + signal.SIGKILL
 NOT_STARTED = ("created", "configured", "initialized")
 """The states of a container before its start, in Docker and in Podman."""
 MIB = 1024 * 1024
+EXEC_ID = "RM_EXEC"
+"""The variable that marks the processes of one `exec` command. It is passed into the container."""
 
 
 def main(words: list[str]) -> int:
@@ -80,7 +82,10 @@ class Runner:
         self._relay = Relay(partial(_write, 1))
 
     def run(self) -> int:
-        """Run the container to its end, remove it, and return its exit code. Raises EngineError."""
+        """Run the container to its end, and return its exit code. Raises EngineError.
+
+        The shim removes it afterwards, with `clear`: that can be slow, and a living runner means a living container.
+        """
         give_up_at = None
         while True:
             try:
@@ -97,8 +102,6 @@ class Runner:
                         state = self._state(engine)
                     if not _runs(state):
                         self.explain(*self._cause(engine, state))
-                        with suppress(TimedOut):  # `clear` finishes the removal; a retry could lose the exit code
-                            engine.remove_container(self._name)
                         return int(state.get("ExitCode", FAILED))
             except Unreachable as error:
                 self._was_away |= not isinstance(error, TimedOut)  # a slow engine has not restarted
@@ -125,7 +128,7 @@ class Runner:
 
     def explain(self, cause: ExitCause, reason: str) -> None:
         if reason:
-            with suppress(OSError):  # a full disk must not keep the container from being removed
+            with suppress(OSError):  # a full disk must not change the exit code
                 replace_json(self._reason, {"cause": cause, "reason": reason})
 
     def _start(self, engine: Engine, attached: Engine) -> Iterator[bytes] | None:
@@ -215,7 +218,8 @@ def execute(started: Path, name: str, command: list[str], given: bytes) -> int:
         return FAILED
     try:
         with Engine(Path(facts["socket"])) as engine:
-            running = engine.execute(name, command, given)
+            env = [f"{EXEC_ID}={os.environ[EXEC_ID]}"] if EXEC_ID in os.environ else []
+            running = engine.execute(name, command, given, env)
             while True:
                 _write(*next(running))
     except StopIteration as ended:

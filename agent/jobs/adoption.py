@@ -17,6 +17,7 @@ from rmctl.agent.shim.processes import (
     SHIM_LOST,
     boot_id,
     boottime,
+    exists,
     lives,
     marker,
     members,
@@ -83,7 +84,7 @@ def read_instance(folder: Folder, node: str) -> Found | None:
         return Found(order, replace(facts, state="stopping", at=time.time()))
     if not alive:
         return Found(order, exited(facts, determine_exit(folder)))
-    if folder.stop_asked:
+    if folder.stop_asked or not exists(job.pid):  # the shim is still cleaning up after it
         facts = replace(facts, state="stopping", at=time.time())
     return Found(order, facts)
 

@@ -6,13 +6,16 @@ import os
 import selectors
 import signal
 import subprocess
+import uuid
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import anyio
 from anyio import to_thread
 
+from rmctl.agent.containers.runner import EXEC_ID
 from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.jobs.watchdog import Watchdog
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
 
@@ -52,18 +55,19 @@ async def execute(instance: JobInstance, order: wire.Exec) -> wire.Executed:
     """Run a command until it exits or times out, then kill all processes of its session."""
     seconds = min(max(order.timeout_seconds, 0.1), LONGEST_SECONDS)
     try:
-        process = await to_thread.run_sync(_spawn, instance, tuple(order.argv))
+        process, watchdog = await to_thread.run_sync(_spawn, instance, tuple(order.argv))
     except (OSError, ValueError) as error:
         words = f"{order.argv[0]}: {getattr(error, 'strerror', None) or error}\n"
         return wire.Executed(code=NOT_RUN, error=words.encode())
     sinks = (_Sink(), _Sink())
-    timed_out = False
+    exited = False
     try:
-        with anyio.move_on_after(seconds) as limit:
+        with anyio.move_on_after(seconds):
             await wait_in_thread(_communicate, process, order.input, sinks)
-        timed_out = limit.cancelled_caught
+            exited = True
     finally:
         _kill(process)
+        watchdog.release(kill_command=not exited)
     code = process.wait()
     output, error_output = (instance.mask.apply(bytes(sink.data)) for sink in sinks)
     if instance.target.missing:
@@ -74,22 +78,29 @@ async def execute(instance: JobInstance, order: wire.Exec) -> wire.Executed:
         output=output,
         error=error_output,
         truncated=any(sink.cut for sink in sinks),
-        timed_out=timed_out,
+        timed_out=not exited,
     )
 
 
-def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> subprocess.Popen[bytes]:
-    target = instance.target
+def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> tuple[subprocess.Popen[bytes], Watchdog]:
+    target, exec_id = instance.target, uuid.uuid4().hex
     pipe = subprocess.PIPE
-    return subprocess.Popen(
-        (*target.wrapper, *argv),
-        env=dict(target.env),
-        cwd=target.folder,
-        stdin=pipe,
-        stdout=pipe,
-        stderr=pipe,
-        start_new_session=True,
-    )
+    watchdog = Watchdog(target.wrapper, f"{EXEC_ID}={exec_id}")
+    try:
+        process = subprocess.Popen(
+            (*target.wrapper, *argv),
+            env={**target.env, EXEC_ID: exec_id},
+            cwd=target.folder,
+            stdin=pipe,
+            stdout=pipe,
+            stderr=pipe,
+            start_new_session=True,
+        )
+    except BaseException:
+        watchdog.release(kill_command=False)
+        raise
+    watchdog.watch(process.pid)
+    return process, watchdog
 
 
 def _communicate(process: subprocess.Popen[bytes], given: bytes, sinks: tuple[_Sink, _Sink]) -> None:

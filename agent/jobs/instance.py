@@ -34,7 +34,7 @@ from rmctl.agent.jobs.probes import (
 )
 from rmctl.agent.order import Order, Probe
 from rmctl.agent.shim.files import read_json, replace_json
-from rmctl.agent.shim.processes import boot_id, boottime, lives, marker, members, signal_each, start_time
+from rmctl.agent.shim.processes import boot_id, boottime, exists, lives, marker, members, signal_each, start_time
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
 
@@ -101,6 +101,7 @@ class JobInstance:
         self.owner = "" if (folder.path / DISOWNED_FILE).exists() else order.job_uid
         """The uid of the job that owns the data in the job's directory and volumes; empty after `disown`."""
         self._inconclusive = ""
+        self._watches_exit = False
 
     async def disown(self) -> None:
         """Leave the data to the next job of this name. Raises OSError."""
@@ -201,6 +202,33 @@ class JobInstance:
             await self._engine.call(lambda engine: engine.signal_container(self.order.instance, number))
         else:
             self._signal_process(number)
+        if self._tasks is not None and not self._watches_exit:
+            self._watches_exit = True
+            self._tasks.start_soon(self._report_early_exit)
+
+    async def _report_early_exit(self) -> None:
+        """Withdraw readiness as soon as the main process exits, rather than after the shim has cleaned up.
+
+        A reload counts as successful if the job is still ready shortly after it. Other jobs save the descriptor.
+        """
+        job = self.folder.job()
+        handle = None if job is None else _pidfd(job.pid, job.start_time)
+        try:
+            if handle is not None:
+                await anyio.wait_readable(handle)
+            while self._process_lives():  # noqa: ASYNC110 - there is no pidfd to wait for
+                await anyio.sleep(POLL_SECONDS)
+        finally:
+            self._watches_exit = False
+            if handle is not None:
+                os.close(handle)
+        with anyio.CancelScope(shield=True):
+            if self.facts.state in ("running", "ready"):
+                await self.change(state="stopping")
+
+    def _process_lives(self) -> bool:
+        job = self.folder.job()
+        return job is not None and exists(job.pid)
 
     def _signal_process(self, number: int) -> None:
         job = self.folder.job()
@@ -278,7 +306,7 @@ class JobInstance:
 
     def _pause(self, probe: Probe | None, age: float) -> float:
         if probe is None:
-            return max(0.01, SETTLING_SECONDS - age)
+            return POLL_SECONDS if self._health.ready else max(0.01, SETTLING_SECONDS - age)
         if self._health.ready:
             return probe.period_seconds
         return max(0.01, min(probe.period_seconds, EAGER_SECONDS, probe.grace_seconds - age))
@@ -306,9 +334,11 @@ class JobInstance:
             log.info("stopping an instance", instance=self.facts.id, reason=health.failed)
             await self.stop("probeFailed", health.failed, self.order.stop_grace_seconds)
         elif health.ready and self.facts.state == "running":
+            version = await self._find_version()
+            if not await self._is_running():
+                return
             now = time.time()
             await to_thread.run_sync(self.folder.set_ready, now)
-            version = await self._find_version()
             if self.facts.state == "running":  # a stop may have arrived meanwhile
                 await self.change(state="ready", ready=True, ready_at=now, not_ready_detail="", image_digest=version)
         elif self.facts.state == "running" and health.detail != self.facts.not_ready_detail:
@@ -316,8 +346,23 @@ class JobInstance:
                 await self.change(not_ready_detail=health.detail)
         elif self.facts.state == "ready" and health.not_ready == self.facts.ready:
             ready, detail = not health.not_ready, health.detail if health.not_ready else ""
+            if ready and not await self._is_running():
+                return
             await to_thread.run_sync(lambda: save_readiness(self.folder, ready=ready, detail=detail))
             await self.change(ready=ready, not_ready_detail=detail)
+
+    async def _is_running(self) -> bool:
+        """Whether the job is known to be running. Neither its age nor a probe shows that: the shim outlives it."""
+        if self._engine is not None:
+            try:
+                state = await self._engine.call(lambda engine: engine.find_container(self.order.instance))
+            except EngineError:
+                if self.facts.not_ready_detail != ENGINE_SILENT:
+                    await self.change(not_ready_detail=ENGINE_SILENT)
+                return False
+            if not (state or {}).get("Running"):
+                return False
+        return self._process_lives()
 
     async def _find_version(self) -> str | None:
         """The digest of the image of a container, unless its engine is away or does not know it."""

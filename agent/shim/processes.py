@@ -57,6 +57,20 @@ def lives(pid: int, started: int) -> bool:
     return found is not None and found.start_time == started and found.state not in "ZX"
 
 
+def exists(pid: int) -> bool:
+    """For a job's main process, which its shim reaps immediately.
+
+    Unlike `lives`, it is also true if only the main thread has exited, or if /proc hides a setuid program.
+    """
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        pass
+    return True
+
+
 def marker(instance: str) -> bytes:
     """The variable in the environment of an instance's processes, unless they clear it."""
     return MARK + os.fsencode(instance)

@@ -69,6 +69,7 @@ BEYOND: Mapping[str, frozenset[str]] = {
 ENDING = frozenset({"stopping", "exited"})
 ENDED = frozenset({"terminated", "released"})
 """Phases of a node that does not exist any more."""
+DISCONNECTED = Unknown("the stream ended before the answer came")
 
 Secrets = Callable[[str, str, str], str | None]
 """(project, secret, key) to value."""
@@ -212,7 +213,7 @@ class Connections:
 
 def _fail(lost: list[Answered]) -> None:
     for answered in lost:
-        answered(Unknown("the stream ended before the answer came"))
+        answered(DISCONNECTED)
 
 
 class AgentDriver:

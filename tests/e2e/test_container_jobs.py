@@ -11,15 +11,17 @@ from pathlib import Path
 import anyio
 import anyio.lowlevel
 import pytest
+from anyio import to_thread
 
 from rmctl.agent.containers.engine import Engine
-from rmctl.agent.shim.processes import SHIM_LOST
+from rmctl.agent.shim.processes import SHIM_LOST, marker, members
 from rmctl.controllers.providers.agent_commands import ExecJob, Handover, StartJob
 from rmctl.resources.records.effect import Applied, Deferred
 from tests.architecture.tree import ROOT
 from tests.support import container_engine
 from tests.support.agent_world import World, alive, gone
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, running_engine, start
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
@@ -93,6 +95,22 @@ async def test_commands_and_probes_run_inside_of_the_container(world: World, sit
     ran = await world.send(ExecJob("x2", job.instance, ("busybox", "cat"), 20.0, given))
     assert isinstance(ran, Applied)
     assert (ran.detail["code"], ran.detail["output"] == given) == (0, True)
+
+
+async def test_a_command_in_a_container_ends_with_its_timeout_and_with_its_agent(world: World, site: Site):
+    agent = await world.agent(engine=f"unix:{site.socket}")
+    job = a_job(world, site, "exec busybox sleep 1000")
+    await start(world, job)
+    await world.state(job, "ready")
+    own = set(members(marker(job.instance)))
+    for name, seconds in (("timeout", 3.0), ("kill", 600.0)):
+        command = ExecJob(name, job.instance, ("sh", "-c", f"busybox sleep 1000 & : >/rmctl/{name}; wait"), seconds)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(world.send, command)
+            await to_thread.run_sync(until, (world.work(job) / name).exists)
+            if name == "kill":
+                await agent.kill()
+        await to_thread.run_sync(until, lambda: set(members(marker(job.instance))) == own)
 
 
 async def test_a_container_hands_its_output_over_and_gets_signals(world: World, site: Site):

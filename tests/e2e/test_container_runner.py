@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
+from anyio import to_thread
 
 from rmctl.agent.containers.images import Images
 from rmctl.agent.containers.runner import Runner, clear
@@ -15,9 +19,12 @@ from rmctl.agent.jobs.adoption import first_facts
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.probes import ProbeTarget
+from rmctl.agent.shim.files import replace_json
+from rmctl.agent.shim.processes import boot_id, start_time
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ENGINE_RESTARTED
 from tests.support.fake_engine import FakeDocker, served
+from tests.support.waiting import until
 from tests.unit.agent.orders import an_order
 
 KILLED = {"Running": False, "ExitCode": 137}
@@ -68,7 +75,7 @@ def test_a_container_without_memory_says_so(tmp_path: Path) -> None:
     docker.ended.set()
     with served(docker, tmp_path / "s"):
         code = a_runner(tmp_path).run()
-    assert (code, reason(tmp_path), docker.containers) == (137, "out of memory (64 MiB)", {})
+    assert (code, reason(tmp_path)) == (137, "out of memory (64 MiB)")
 
 
 def test_a_repeated_start_finds_the_first_container(tmp_path: Path) -> None:
@@ -138,3 +145,32 @@ def test_only_the_engine_can_tell_that_a_container_is_removed(tmp_path: Path) ->
         with served(docker, tmp_path / "s"):
             cleared.result()
     assert docker.containers == {}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("state", "reported"), [({"Running": True}, ["ready"]), (KILLED, [])])
+async def test_a_container_becomes_ready_only_if_it_is_still_running(
+    tmp_path: Path, state: dict[str, Any], reported: list[str]
+) -> None:
+    """This process plays the shim and the runner, which have not noticed the exit yet."""
+    order, docker, folder = an_order(image="nginx"), FakeDocker(), Folder(tmp_path)
+    docker.containers[order.instance] = state
+    me = {"pid": os.getpid(), "start_time": start_time(os.getpid())}
+    replace_json(tmp_path / "shim.json", {**me, "boot_id": boot_id()})
+    replace_json(tmp_path / "job.json", {**me, "at": 0.0, "started": 0.0})
+    replace_json(folder.container, {"started": 0.0})
+    states: list[str] = []
+
+    async def report(facts: Instance) -> None:
+        states.append(facts.state)
+
+    facts, target = replace(first_facts(order, "node-a"), state="running"), ProbeTarget(tmp_path, {}, "127.0.0.1", 0)
+    images = Images(f"unix:{tmp_path}/s")
+    instance = JobInstance(order, folder, facts, target, report, socket=tmp_path / "job", engine=images)
+    with served(docker, tmp_path / "s"):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(instance.run)
+            await to_thread.run_sync(until, lambda: states or docker.calls.count("GET json") > 6)
+            tasks.cancel_scope.cancel()
+    instance.handover.close()
+    assert states == reported

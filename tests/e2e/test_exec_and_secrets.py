@@ -10,11 +10,14 @@ import signal
 import sqlite3
 import tarfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from tests.support.agent_world import alive
 from tests.support.fleet import Fleet, Process, a_fleet
+from tests.support.waiting import until
 
 BUNDLE = """\
 apiVersion: rmctl/v1
@@ -89,6 +92,21 @@ def test_a_command_that_does_not_end_is_ended_with_all_that_it_started(vault: Va
     assert ran.err == "rmctl: error: sh timed out after 500ms and was killed\n"
     answer = json.loads(vault.rmctl("exec", JOB, "-o", "json", "--", "true").out)
     assert (answer["code"], answer["node"], answer["timedOut"]) == (0, "mybox", False)
+
+
+def test_a_command_ends_with_its_agent_and_the_client_says_why(vault: Vault, tmp_path: Path) -> None:
+    pids = tmp_path / "pids"
+    script = f"sleep 1000 & echo $$ $! >{pids}.new; mv {pids}.new {pids}; wait"
+    with ThreadPoolExecutor(1) as threads:
+        running = threads.submit(vault.rmctl, "exec", JOB, "--timeout", "10m", "--", "sh", "-c", script)
+        until(pids.exists)
+        vault.agent.popen.kill()
+        vault.agent.popen.wait()
+        ran = running.result()
+    until(lambda: not any(alive(int(pid)) for pid in pids.read_text().split()))
+    vault.agent = vault.fleet.again("mybox", "--capacity", "4")
+    message = "(AgentDisconnected) the agent of mybox disconnected before sh finished; it may have run in part"
+    assert ran == (1, "", f"rmctl: error: {message}\nhint: rmctl why node/mybox\n")
 
 
 def test_a_node_that_is_connecting_again_is_waited_for(vault: Vault) -> None:

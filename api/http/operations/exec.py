@@ -17,6 +17,7 @@ from rmctl.api.http.problems import Problem, bad_request, conflict
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.providers.agent_commands import ExecJob
+from rmctl.controllers.providers.agents import DISCONNECTED
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
@@ -86,6 +87,11 @@ class ExecRoutes:
                 raise conflict(ref, error)
             case Deferred(reason=reason):
                 raise Problem(503, "ServiceUnavailable", reason, retry_after=5)
+            case Unknown() if answer == DISCONNECTED:
+                message = (
+                    f"the agent of {instance.node} disconnected before {program} finished; it may have run in part"
+                )
+                raise Problem(502, "AgentDisconnected", message, hint=f"rmctl why node/{instance.node}")
             case Unknown(reason=reason):
                 raise Problem(504, "Timeout", f"{reason}; {program} may have run")
             case _:

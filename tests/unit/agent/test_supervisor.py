@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import anyio
@@ -18,7 +20,7 @@ from rmctl.agent.jobs.cleanup import stop_all
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.launch import NotLaunched, launch
 from rmctl.agent.jobs.supervisor import Supervisor
-from rmctl.agent.order import Applied, Deferred, Order
+from rmctl.agent.order import Applied, Deferred, Order, Probe
 from rmctl.agent.server.commands import Commands
 from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import Tails
@@ -26,6 +28,7 @@ from rmctl.agent.server.outbox import Outbox
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.agent_report import Instance
+from tests.support.waiting import until
 from tests.unit.agent.orders import an_order
 
 pytestmark = pytest.mark.anyio
@@ -187,3 +190,29 @@ async def test_a_job_that_a_restore_has_lost_leaves_its_data_to_the_next_of_its_
         assert node.supervisor.list_job_directories() == [("default", JOB, "")]
         await node.run(touching("new"))
         assert (node.files, node.supervisor.list_job_directories()) == (["lost1", "new1"], [("default", JOB, "new")])
+
+
+LINGERING = "(trap '' TERM; touch lingers; exec sleep 1000) & until [ -e lingers ]; do sleep 0.01; done"
+"""Leaves a process that keeps the shim busy for its grace period after the job has exited."""
+
+
+@pytest.mark.slow
+async def test_a_job_that_has_exited_does_not_become_ready_while_its_shim_cleans_up(tmp_path: Path) -> None:
+    """Its probe succeeds only once the main process is gone."""
+    probe = Probe(exec=("sh", "-c", "test -s pid && ! kill -0 $(cat pid)"), period_seconds=0.05)
+    async with a_node(tmp_path) as node:
+        await node.run(replace(touching("a", then=f"{LINGERING}; echo $$ >pid; exit 1"), readiness=probe))
+    assert [one.state for one in node.reports] == ["running", "exited"]
+
+
+@pytest.mark.slow
+async def test_a_job_that_exits_on_its_reload_signal_is_not_ready_while_its_shim_cleans_up(tmp_path: Path) -> None:
+    probe = Probe(exec=("test", "-e", "lingers"), period_seconds=0.05)
+    order = replace(touching("a", then=f"{LINGERING}; wait"), readiness=probe)
+    async with a_node(tmp_path) as node:
+        await node.supervisor.start(order, {})
+        await to_thread.run_sync(until, lambda: node.reports[-1].state == "ready")
+        await node.supervisor.reload(order.instance, (), signal.SIGHUP)
+        end = await node.exit_of(order.instance)
+    assert [one.state for one in node.reports] == ["running", "ready", "stopping", "exited"]
+    assert (end.cause, end.signal) == ("exited", signal.SIGHUP)
