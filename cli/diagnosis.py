@@ -27,6 +27,10 @@ SKEW_SECONDS = 2.0
 PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
 OLDEST_PYTHON = (3, 11)
+MISMATCHES = {
+    "StaleDatabase": "a restore has replaced this database, and these agents have followed it",
+    "ForeignDatabase": "these agents belong to another database",
+}
 
 
 class Finding(NamedTuple):
@@ -129,12 +133,27 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
     if not outdated:
         yield Finding("ok", "agents", f"{len(versions)} of {len(versions)} up to date")
         return
-    unnamed = len(outdated) - MAX_NAMED_AGENTS
-    names = ", ".join(outdated[:MAX_NAMED_AGENTS]) + (f" and {unnamed} more" if unnamed > 0 else "")
+    names = _abbreviated(outdated)
     advice = "upgrade and restart them; `rmctl get nodes -o wide` lists all versions"
     yield Finding(
         "warn", "agents", f"{len(outdated)} of {len(versions)} older than the server ({server}): {names}; {advice}"
     )
+
+
+def connections(facts: dict[str, Any]) -> Iterator[Finding]:
+    """Names the nodes that are not connected, and fails if the server's database is the reason."""
+    disconnected: dict[str, str | None] = facts.get("disconnected") or {}
+    for mismatch, problem in MISMATCHES.items():
+        if refused := [node for node, reason in disconnected.items() if reason == mismatch]:
+            yield Finding("FAIL", "nodes", f"{problem}: {_abbreviated(refused)}; see `rmctl why node/{refused[0]}`")
+    if others := [node for node, reason in disconnected.items() if reason not in MISMATCHES]:
+        count = f"{len(others)} of {len(facts['agents'])}"
+        yield Finding("warn", "nodes", f"{count} not connected: {_abbreviated(others)}; check the logs of their agents")
+
+
+def _abbreviated(names: list[str]) -> str:
+    unnamed = len(names) - MAX_NAMED_AGENTS
+    return ", ".join(names[:MAX_NAMED_AGENTS]) + (f" and {unnamed} more" if unnamed > 0 else "")
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:

@@ -29,6 +29,8 @@ KEEP_ENDED = 5
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """Keys of the promised intervals, which are stored with the inventory in one column."""
+OPTIONAL_FACTS = ("epoch", "mismatch")
+"""Stored there too, if they are set."""
 
 _facts = prepared(select(node_facts).where(node_facts.c.node == bindparam("n")))
 _put_facts = insert(node_facts)
@@ -113,6 +115,7 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
         **{name: [vars(one) for one in getattr(facts.inventory, name)] for name in ("devices", "drivers", "nics")},
         LOST_SECONDS: facts.lost_seconds,
         SILENT_SECONDS: facts.silent_seconds,
+        **{name: value for name in OPTIONAL_FACTS if (value := getattr(facts, name))},
     }
     tx.defer(
         _upsert_facts,
@@ -230,21 +233,22 @@ def _trim(tx: Tx, uid: str) -> None:
 
 
 def _read_facts(row: Row[Any]) -> NodeFacts:
-    inventory, promised = _parse_inventory(row.inventory)
+    inventory, extra = _parse_inventory(row.inventory)
     connected = bool(row.connected)
-    return NodeFacts(row.node, row.boot_id, inventory, row.last_heartbeat, row.report_seq, connected, **promised)
+    return NodeFacts(row.node, row.boot_id, inventory, row.last_heartbeat, row.report_seq, connected, **extra)
 
 
 @lru_cache(CACHED_INVENTORIES)
-def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, float]]:
-    """The inventory, and the promised intervals. Readers share both."""
+def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
+    """The inventory, and the facts that are stored with it. Readers share both."""
     known = json.loads(text)
-    promised = {"lost_seconds": known.pop(LOST_SECONDS, 0.0), "silent_seconds": known.pop(SILENT_SECONDS, 0.0)}
+    extra = {"lost_seconds": known.pop(LOST_SECONDS, 0.0), "silent_seconds": known.pop(SILENT_SECONDS, 0.0)}
+    extra |= {name: known.pop(name) for name in OPTIONAL_FACTS if name in known}
     lists = {name: tuple(known[name]) for name in ("capabilities", "images")}
     nics = tuple(Nic(**nic | {"addresses": tuple(nic["addresses"])}) for nic in known.get("nics", ()))
     drivers = tuple(Driver(**driver | {"kinds": tuple(driver["kinds"])}) for driver in known.get("drivers", ()))
     devices = tuple(Device(**device) for device in known.get("devices", ()))
-    return Inventory(**{**known, **lists, "nics": nics, "drivers": drivers, "devices": devices}), promised
+    return Inventory(**{**known, **lists, "nics": nics, "drivers": drivers, "devices": devices}), extra
 
 
 def _order(instance: Instance) -> tuple[str, int, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from rmctl.api.agents.instances import Standing, put_instance, put_newer, standing, wake_job
 from rmctl.api.agents.join import Identified, NotAllowed, NotKnown, identify
@@ -13,14 +14,16 @@ from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.names import Ref
-from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
+from rmctl.resources.records.agent_report import DatabaseMismatch, Instance, Inventory, NodeFacts
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.resource import Resource
 from rmctl.store import events, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.capacity.ledger import JobClaim
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import restart_audit
 from rmctl.store.maintenance.epochs import Epoch
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."
@@ -37,6 +40,19 @@ STALE_DATABASE = (
     "its jobs would run twice. Stop this server. To go back to this database instead, back it up and restore it, "
     'or delete the file "epoch" in the agent\'s data directory'
 )
+
+
+class MissingExit(NamedTuple):
+    """The exit that is recorded for a running instance that its agent no longer lists."""
+
+    cause: ExitCause
+    reason: str
+
+
+NODE_RESTARTED = MissingExit("nodeLost", "node restarted")
+FORGOTTEN = MissingExit("nodeLost", "lost with its agent's memory")
+ENDED_SINCE_BACKUP = MissingExit("stopped", "ended after the backup was taken")
+"""The replaced database has handled that exit, and the node has since removed the instance. Nothing was lost."""
 
 
 @dataclass(frozen=True)
@@ -83,10 +99,13 @@ def accept_hello(
     tx: Tx, hello: Hello, epoch: Epoch, spare_credential: str, machine_token: Callable[[str], str] | None = None
 ) -> Greeting:
     identity = identify(tx, hello, spare_credential, machine_token)
-    if not isinstance(identity, Identified):
-        return identity
     before = nodes.facts(tx, hello.node)
+    if not isinstance(identity, Identified):
+        if hello.epoch is not None and hello.epoch.store_id not in ("", epoch.store_id):
+            _record_mismatch(tx, before, "ForeignDatabase")
+        return identity
     if hello.epoch is not None and epoch.precedes(hello.epoch):
+        _record_mismatch(tx, before, "StaleDatabase")
         return StaleDatabase(STALE_DATABASE.format(ours=epoch.number, theirs=hello.epoch.number, node=hello.node))
     rejoined = identity.joined and before is not None  # only this Hello can replace its address and capacity
     if hello.epoch not in (None, epoch) and hello.kept and not rejoined:
@@ -96,16 +115,20 @@ def accept_hello(
     _replace_reported_labels(tx, node, hello.inventory)
     pool = resources.find(tx, Ref("pool", node.spec.pool))
     limits = pool.spec.disconnect if isinstance(pool, Pool) else Disconnect()
-    _store_facts(tx, hello, None if identity.joined else before, limits)
+    _store_facts(tx, hello, None if identity.joined else before, limits, epoch)
     restarted = before is not None and before.boot_id != hello.boot_id
     claims = ledger.list_job_claims(tx, hello.node)
-    missing_reason = "node restarted" if restarted else "lost with its agent's memory"
-    superseded = _store_instances(tx, hello, claims, missing_reason)
+    missing = NODE_RESTARTED if restarted else FORGOTTEN
+    if before is not None and before.epoch != epoch.number:
+        missing = ENDED_SINCE_BACKUP
+    superseded = _store_instances(tx, hello, claims, missing)
     retry_refused_jobs(tx, hello, before)
     as_before = before is not None and not restarted and before.inventory == hello.inventory
     queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_SECONDS if as_before and node.status.phase == "running" else 0.0))
     kept_jobs, stale_folders = _sort_folders(tx, hello.kept, claims)
     held = pauses.find_hold(tx) is not None
+    if epoch.number:
+        restart_audit.record_leftovers(tx, hello.node, [(one.project, one.job) for one in stale_folders])
     return Welcomed(
         fence_seconds=limits.fence_seconds,
         superseded=() if held else superseded,
@@ -115,6 +138,13 @@ def accept_hello(
         kept_jobs=kept_jobs,
         heartbeat_seconds=limits.beat_seconds,
     )
+
+
+def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch) -> None:
+    """The caller may be unauthenticated, so this never affects a connected node, and writes once until it connects."""
+    if facts is not None and not facts.connected and facts.mismatch not in (mismatch, "StaleDatabase"):
+        nodes.put_facts(tx, replace(facts, mismatch=mismatch))
+        queue.enqueue(tx, Ref("node", facts.node))
 
 
 def _announce_restore(tx: Tx, hello: Hello) -> Restored:
@@ -142,7 +172,7 @@ def _replace_reported_labels(tx: Tx, node: Resource[NodeSpec, NodeStatus], inven
     resources.replace(tx, node, labels=others | reported)
 
 
-def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconnect) -> None:
+def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconnect, epoch: Epoch) -> None:
     """Store the inventory; `before` is the stored one, None for a node that joins now.
 
     Labels and address are those of the join, and the capacity never grows after it.
@@ -171,6 +201,7 @@ def _store_facts(tx: Tx, hello: Hello, before: NodeFacts | None, limits: Disconn
         connected=True,
         lost_seconds=limits.lost_seconds,
         silent_seconds=limits.silent_seconds,
+        epoch=epoch.number,
     )
     nodes.put_facts(tx, facts)
 
@@ -181,10 +212,10 @@ def warn(tx: Tx, node: str, type_: str, message: str) -> None:
         events.add(tx, found.ref, found.uid, Event(type_, message, "Warning"))
 
 
-def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing_reason: str) -> tuple[str, ...]:
+def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing: MissingExit) -> tuple[str, ...]:
     """Make the stored instances of the node match its Hello; returns the ids of those that it must stop.
 
-    A stored instance that the Hello does not name has exited, for `missing_reason`. An orphan of this node still
+    A stored instance that the Hello does not name has exited, as `missing` says. An orphan of this node still
     runs, and must stop first.
     """
     stored = {(i.uid, i.id): i for i in nodes.list_instances(tx, node=hello.node)}
@@ -193,7 +224,7 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing_r
     for key, instance in stored.items():
         if instance.alive and key not in reported and instance.id not in orphans:
             at = max(instance.at, tx.now)
-            put_instance(tx, replace(instance, state="exited", cause="nodeLost", reason=missing_reason, at=at))
+            put_instance(tx, replace(instance, state="exited", cause=missing.cause, reason=missing.reason, at=at))
     superseded = []
     claimed = {(claim.uid, claim.instance) for claim in claims}
     current = {(claim.uid, claim.current) for claim in claims}

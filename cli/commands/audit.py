@@ -9,7 +9,7 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.diagnosis import Finding, agents, database, machine, server_clock, stopped_server
+from rmctl.cli.diagnosis import Finding, agents, connections, database, machine, server_clock, stopped_server
 from rmctl.cli.errors import ENVIRONMENT, FAILED, ServerRefused, Unreachable, UsageProblem
 from rmctl.cli.output.formats import emit, emit_json
 from rmctl.cli.output.tables import lines
@@ -84,7 +84,7 @@ def doctor(
     elif facts is None:
         stored = stopped_server(session, data, unreachable)
     else:
-        stored = [*database(facts), *agents(facts), server_clock(facts, session.now())]
+        stored = [*database(facts), *agents(facts), *connections(facts), server_clock(facts, session.now())]
     sections: dict[str, list[Finding]] = {"database": stored, "machine": machine(session, facts, data)}
     if bundle is not None:
         from rmctl.cli.debug_bundle import write

@@ -56,6 +56,10 @@ class Inventory:
     """Why the agent cannot do its work, if it cannot."""
 
 
+DatabaseMismatch = Literal["StaleDatabase", "ForeignDatabase"]
+"""An agent has followed a later restore of this server's database, or belongs to another database."""
+
+
 @dataclass(frozen=True)
 class NodeFacts:
     """`last_heartbeat` by the server's clock; `connected` whether its stream is open now.
@@ -72,6 +76,10 @@ class NodeFacts:
     connected: bool = False
     lost_seconds: float = 0.0
     silent_seconds: float = 0.0
+    epoch: int = 0
+    """The database's epoch at the last accepted Hello. After a restore it is outdated until the node connects."""
+    mismatch: DatabaseMismatch | None = None
+    """Why its agent has been refused since then."""
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,7 @@ class Finding:
     - idle: there is an allocation for a job that does not run
     - unheard: the agent is not connected, so that nothing is known of the jobs on its node
     - start: after a restore, a job will be started that may have run since the backup
+    - remove: after a restore, a node will remove a job that the backup lacks
     """
 
     kind: str

@@ -1,39 +1,82 @@
-"""The jobs that a restored server will start when it is resumed, although they may have run since the backup."""
+"""What a restored server will do when it is resumed: the jobs that it starts again, and those that it removes."""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator, Sequence
+
 from sqlalchemy import select
 
-from rmctl.resources.names import shown
-from rmctl.store import nodes, pauses, resources
+from rmctl.resources.names import Ref, shown
+from rmctl.store import nodes, pauses, resource_rows, resources
 from rmctl.store.db import meta
 from rmctl.store.db.tables import effects
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
+from rmctl.store.maintenance import epochs
 from rmctl.store.maintenance.capacity_audit import Finding
 
 RESTORED = "restored"
+LEFTOVERS = "restoreLeftovers/"
+"""With a node's name: the jobs that have data there and that the restored database lacks."""
 WAITING_PHASES = ("pending", "backoff", "starting")
 
 
 def audit(tx: Tx) -> tuple[Finding, ...]:
-    """Findings of the kind `start`. There are none except between a restore and its resume."""
-    hold, restored = pauses.find_hold(tx), meta.find(tx, RESTORED)
-    if hold is None or restored is None or hold.since != restored["at"]:
+    """Findings of the kinds `start` and `remove`. There are none except between a restore and its resume."""
+    since = _find_restore_time(tx)
+    if since is None:
         return ()
+    epoch = epochs.get(tx).number
+    unheard = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
+    return (*_starts(tx, since, unheard), *_removals(tx, unheard))
+
+
+def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
+    """Store project and name of the unknown jobs in a node's Hello, so that every server can list them."""
+    if jobs and _find_restore_time(tx) is not None:
+        meta.put(tx, LEFTOVERS + node, sorted(map(list, set(jobs))))
+    else:
+        meta.remove(tx, LEFTOVERS + node)
+
+
+def _find_restore_time(tx: Tx) -> float | None:
+    """None unless the server is still paused by a restore."""
+    hold = pauses.find_hold(tx)
+    restored = None if hold is None else meta.find(tx, RESTORED)
+    return hold.since if hold is not None and restored is not None and hold.since == restored["at"] else None
+
+
+def _starts(tx: Tx, since: float, unheard: Collection[str]) -> Iterator[Finding]:
     instances = nodes.list_instances(tx)
-    running = {instance.uid for instance in instances if instance.alive}
-    succeeded = {instance.id for instance in instances if instance.code == 0}
+    running = {instance.uid: instance.node for instance in instances if instance.alive}
+    succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
     starts = select(effects.c.uid, effects.c.target).where(OPEN, effects.c.kind == "StartJob")
     targets = {row.uid: row.target for row in tx.execute(starts)}
-    findings = []
     for job in resources.list_all(tx, "job"):
         waiting = job.uid in targets or (job.spec.active and job.status.phase in WAITING_PHASES)
-        completed = (
-            job.status.phase == "completed" or job.status.instance_id in succeeded
-        )  # its start may still be open
-        if waiting and not completed and job.uid not in running and job.created_at <= hold.since:
-            name = shown("job", job.name) + ("" if job.ref.project == "default" else f" in project {job.ref.project}")
-            message = f"{name} starts when the server resumes, and may already have run since the backup"
-            findings.append(Finding("start", targets.get(job.uid) or job.status.node or "", message))
-    return tuple(findings)
+        # The start of a completed job may still be open.
+        completed = job.status.phase == "completed" or job.status.instance_id in succeeded
+        node = running.get(job.uid)
+        if node is not None and node in unheard and job.spec.active:
+            message = f"{_name(job.ref)} may start again if it has been stopped or deleted since the backup"
+            yield Finding("start", node, f"{message}; its node has not connected yet")
+        elif waiting and not completed and node is None and job.created_at <= since:
+            message = f"{_name(job.ref)} starts when the server resumes, and may already have run since the backup"
+            yield Finding("start", targets.get(job.uid) or job.status.node or "", message)
+
+
+def _removals(tx: Tx, unheard: Collection[str]) -> Iterator[Finding]:
+    leftovers = meta.list_by_prefix(tx, LEFTOVERS)
+    for node in resources.list_all(tx, "node"):
+        if node.name not in unheard:
+            refs = (Ref("job", name, project) for project, name in leftovers.get(LEFTOVERS + node.name, ()))
+            for ref in (ref for ref in refs if resource_rows.find_uid(tx, ref) is None):
+                message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory and volumes"
+                yield Finding("remove", node.name, message)
+        elif not node.status.given_up:
+            message = "jobs created since the backup, if any, are removed with their data once the node connects"
+            yield Finding("remove", node.name, message)
+
+
+def _name(job: Ref) -> str:
+    return shown("job", job.name) + ("" if job.project == "default" else f" in project {job.project}")

@@ -85,6 +85,7 @@ def test_a_restored_server_holds_until_a_person_lets_it_act(site: Site, tmp_path
 
     resumed = site.rmctl("resume", "server")
     assert f"pid {stray}, but its job does not exist (uid " in resumed.out
+    assert "job/later/primary/main is not in the backup; resuming stops it and removes its directory" in resumed.out
     ends = (site.rmctl("audit", "capacity") and Path(f"/proc/{stray}").exists() for _ in range(200))
     assert not all(ends)
     site.run("after")
@@ -241,3 +242,59 @@ def test_a_restore_recognizes_completed_jobs_and_lists_those_that_it_would_start
     until(lambda: site.rmctl(*phases).out.split() == ["completed", "completed"])
     assert sorted(runs.read_text().split()) == ["deleted/primary/main"] * 2 + ["done/primary/main"]
     assert json.loads((agent / "epoch").read_text())["number"] > 0
+
+
+def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_restart(site: Site, tmp_path: Path) -> None:
+    file, agent = tmp_path / "backup.db", site.fleet.agents["mybox"].popen
+    site.run("deleted")
+    site.run("stopped")
+    assert site.rmctl("backup", str(file)).code == 0
+    assert site.rmctl("stop", "bundle/stopped", "--now").code == 0
+    assert site.rmctl("delete", "bundle/deleted", "--wait").code == 0
+    instances = site.fleet.folder / "agents" / "mybox" / "instances"
+    until(lambda: [(path / "told").exists() for path in instances.iterdir()] == [True])
+    agent.terminate()
+    agent.wait()
+    site.stop()
+    assert site.rmctl("restore", str(file), "--replace").code == 0
+    site.start()
+
+    findings = json.loads(site.rmctl("resume", "server", "-o", "json").out)["findings"]
+    assert [(one["kind"], one["message"].split()[0]) for one in findings] == [
+        ("unheard", "not"),
+        ("start", "job/deleted/primary/main"),
+        ("start", "job/stopped/primary/main"),
+        ("remove", "jobs"),
+    ]
+    site.fleet.again("mybox", "--capacity", "4")
+    statuses = until(
+        lambda: [job["status"] for job in json.loads(site.rmctl("get", "jobs", "-o", "json").out)["items"]],
+        lambda statuses: all(status["phase"] == "running" and status.get("lastExit") for status in statuses),
+    )
+    assert [(status["lastExit"]["cause"], status["lastExit"]["reason"]) for status in statuses] == [
+        ("stopped", "ended after the backup was taken"),
+        ("stopped", "stopped as asked"),
+    ]
+    assert [status["restarts"][count] for status in statuses for count in ("failed", "lost", "lastHour")] == [0] * 6
+
+
+def test_a_server_on_the_replaced_database_says_so(site: Site, tmp_path: Path) -> None:
+    file, epoch = tmp_path / "backup.db", site.fleet.folder / "agents" / "mybox" / "epoch"
+    assert site.rmctl("backup", str(file)).code == 0
+    site.stop()
+    assert site.rmctl("restore", str(file), "--replace").code == 0
+    site.start()
+    until(lambda: json.loads(epoch.read_text())["number"])
+    site.stop()
+    (aside,) = site.fleet.folder.glob("replaced-*")
+    (aside / "state.db").replace(site.fleet.folder / "state.db")
+    (site.fleet.folder / "lock").unlink()  # as in a copy of the old directory; it records the newest revision
+    site.start()
+
+    ready = ("get", "node/mybox", "-o", 'jsonpath={.status.conditions[?(@.type=="Ready")].reason}')
+    until(lambda: site.rmctl(*ready).out == "StaleDatabase\n")
+    doctor = site.rmctl("doctor")
+    assert (doctor.code, "these agents have followed it: mybox; see `rmctl why node/mybox`" in doctor.out) == (5, True)
+    epoch.unlink()
+    until(lambda: site.rmctl(*ready).out == "Connected\n")
+    assert site.rmctl("doctor").code == 0

@@ -18,7 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NodePhase, NoSchedule, Terminate
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
 from rmctl.resources.names import people
-from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 
 LOST_ANNOTATION = "rmctl/lost"
@@ -31,6 +31,16 @@ NEAR_SECONDS = 1.0
 """A node this close to its silence schedules its own check, in case the clock is changed before it."""
 LATE_SECONDS = 2.0
 """A silence that is detected at most this late starts at the time limit; otherwise it starts when it is detected."""
+MISMATCHES: dict[DatabaseMismatch, str] = {
+    "StaleDatabase": (
+        "is not connected: its agent has followed a restore that replaced this server's database. "
+        "Stop this server; to keep its database instead, back it up and restore it"
+    ),
+    "ForeignDatabase": (
+        "is not connected: an agent with its name belongs to another database. "
+        "Start the server on that database, or join the node again with `rmctl node join {node}`"
+    ),
+}
 
 
 @dataclass(frozen=True)
@@ -105,6 +115,8 @@ def is_silent(facts: NodeFacts, pool: PoolSpec | None, reader: Reader) -> bool:
 
 
 def ready_condition(node: Node, life: Liveness, silence: Silence, facts: NodeFacts | None) -> Condition:
+    if facts is not None and facts.mismatch is not None and not life.given_up:
+        return condition("Ready", False, facts.mismatch, MISMATCHES[facts.mismatch].format(node=node.name))
     match life.phase:
         case "running" if facts is not None and facts.inventory.problem:
             way_out = f"Stop the agent, and start it anew with the command of `rmctl node join {node.name}`"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -13,12 +14,13 @@ from rmctl.api.agents.hello import Restored, StaleDatabase
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, AgentFacts, DuplicateAgents, Welcomed
+from rmctl.cli.diagnosis import connections
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Deferred, Effect
-from rmctl.store import effects, events, nodes, pauses, resources
+from rmctl.store import diagnosis, effects, events, nodes, pauses, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -522,6 +524,42 @@ def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
     assert [one.state for one in stored(store, uid)] == ["exited" if answer is Welcomed else "running"]
     if answer is Restored:
         assert greeting == Restored(instances=("i1",), lost_jobs=("later",))
+
+
+@pytest.mark.parametrize(
+    ("seen", "credential", "connected", "expected"),
+    [
+        (Epoch("ours", 6), OWN, False, [("FAIL", "a restore has replaced this database")]),
+        (Epoch("another", 0), "x" * 43, False, [("FAIL", "these agents belong to another database: node-a")]),
+        (Epoch("another", 0), "x" * 43, True, []),
+        (Epoch("ours", 6), "x" * 43, False, [("warn", "1 of 1 not connected: node-a")]),
+    ],
+)
+def test_doctor_reports_an_agent_of_another_database_until_the_node_connects(
+    store: Store, facts: AgentFacts, seen: Epoch, credential: str, connected: bool, expected: list[tuple[str, str]]
+):
+    def findings() -> list[tuple[str, str]]:
+        with store.read() as tx:
+            return [(one.state, re.split("[,;]", one.told)[0]) for one in connections(diagnosis.content(tx))]
+
+    facts.epoch = Epoch("ours", 5)
+    facts.hello(a_hello())
+    if not connected:
+        facts.disconnected("node-a")
+    facts.hello(a_hello(epoch=seen, credential=credential))
+    assert findings() == expected
+    facts.hello(a_hello())
+    assert findings() == []
+
+
+def test_only_the_first_hello_after_a_restore_excuses_a_missing_instance(store: Store, facts: AgentFacts):
+    facts.hello(a_hello())
+    uid = a_job(store)
+    facts.epoch = Epoch("ours", 5)
+    facts.hello(a_hello())
+    facts.report("node-a", 1, an_instance(uid))
+    facts.hello(a_hello())
+    assert [one.cause for one in stored(store, uid)] == ["nodeLost"]
 
 
 def test_every_fifth_takeover_in_a_short_time_counts_as_a_duplicate_agent() -> None:
