@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -13,9 +13,10 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
 from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageProblem
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
-from rmctl.cli.output.terminal import warn
+from rmctl.cli.output.terminal import say, warn
 from rmctl.cli.views.wire import Document, Ready, condition, holds, is_behind, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_duration
+from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
 BLOCKING = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
@@ -32,9 +33,17 @@ MOST_BUNDLES = 64
 STATUSES = {"true": "True", "false": "False", "unknown": "Unknown"}
 
 
-def await_ready(session: Session, targets: Sequence[Target], seconds: float) -> list[Document]:
-    """As `await_goal`, with a warning for each resource that is ready but degraded."""
-    found = await_goal(session, targets, READY, seconds)
+def await_ready(
+    session: Session, targets: Sequence[Target], seconds: float, *, past_canary: bool = False
+) -> list[Document]:
+    """As `await_goal`, with a warning for each resource that is ready but degraded.
+
+    A canary pause ends the wait too, unless `past_canary`: the caller is the one who has to promote it.
+    """
+    found = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
+    for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in found for owner in paused_rollouts(doc)):
+        advice = f"{owner} is paused after its canary. Next: rmctl promote {owner}"
+        say(session.scope_commands(advice, *filter(None, [project])))
     for document in found:
         if holds(document, "ResilienceDegraded"):
             warn(f"{title(document)}: {condition(document, 'ResilienceDegraded').get('message', 'degraded')}")
@@ -45,6 +54,7 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
     """The documents as they reached the goal, without deleted ones. Raises TimedOut, NotWell and ServerRefused."""
     progress = open_progress(live=not session.flags.output)
     waiting = Wait(targets, goal, session.project, progress)
+    waiting.is_limited = session.client.is_limited
     try:
         with progress, closing(watch_all(session, waiting.topics(), Deadline(seconds))) as changes:
             for change in changes:
@@ -69,6 +79,7 @@ class Wait:
         self.seen: dict[tuple[str, str, str], Document] = {}
         self.listed: set[tuple[str, str, str]] = set()
         self.reached: list[Document] = []
+        self.is_limited = False
 
     def _key(self, target: Target) -> tuple[str, str, str]:
         project = (target.project or self.default_project) if target.kind.namespaced else ""
@@ -149,14 +160,15 @@ class Wait:
         if key in self.seen:
             self.reached.append(self.seen[key])
             name = title(self.seen[key])
-        self.progress.finish(name, self.goal.outcome)
+        is_paused = self.goal == READY_OR_PAUSED and key in self.seen and paused_rollouts(self.seen[key])
+        self.progress.finish(name, "paused" if is_paused else self.goal.outcome)
 
     def _report(self, document: Document) -> None:
         state = ready(document)
         if state.reason == "-" or (state.reason == "Deleting" and not state.message):
             return
         message = f": {state.message}" if state.message else ""
-        self.progress.update(title(document), f"{state.reason}{message}{_way_out(document)}")
+        self.progress.update(title(document), f"{state.reason}{message}{_way_out(document, self.is_limited)}")
 
     def _refuse_stalled(self, document: Document) -> None:
         found = stalled(document)
@@ -175,13 +187,14 @@ class Wait:
         return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{why}", hint=hint)
 
 
-def _way_out(document: Document) -> str:
+def _way_out(document: Document, is_limited: bool) -> str:
     """The command for a job whose pool has no nodes, or whose deletion waits for a silent node."""
     state, node = ready(document), status(document).get("node")
+    advise: Callable[[str], str] = ask_administrator if is_limited else str
     if state.reason == "NoFit" and state.message.endswith(EMPTY_POOL):
-        return f". Next: rmctl node join NAME --pool {document['spec']['pool']}"
+        return ". Next: " + advise(f"rmctl node join NAME --pool {document['spec']['pool']}")
     waits = state.reason == "Deleting" and SILENT_NODE in state.message and GIVE_UP_NODE not in state.message
-    return f"; if the node will not come back: {GIVE_UP_NODE} {node}" if waits and node else ""
+    return f"; if the node will not come back: {advise(f'{GIVE_UP_NODE} {node}')}" if waits and node else ""
 
 
 def _is_blocking(state: Ready) -> bool:
@@ -198,6 +211,19 @@ def stalled(document: Document) -> Document:
     found = condition(document, "Stalled")
     current = found.get("status") == "True" and not is_behind(document) and _is_current(found, document)
     return found if current else {}
+
+
+def paused_rollouts(document: Document) -> list[str]:
+    """The owners, as KIND/NAME, whose canary pause this bundle, node service or template is waiting for."""
+    if is_behind(document):
+        return []
+    if document.get("kind") == "template":
+        return list(status(document).get("paused") or ())
+    if document.get("kind") not in ("bundle", "node-service"):
+        return []
+    rollout = status(document).get("rollout") or {}
+    is_paused = (rollout.get("suspended") or {}).get("reason") == "Canary" and not rollout.get("promoted")
+    return [title(document)] if is_paused else []
 
 
 def _is_current(found: Document, document: Document) -> bool:
@@ -226,6 +252,14 @@ class WaitCondition:
 
     def __str__(self) -> str:
         return self.type if self.status == "True" else f"{self.type}={self.status}"
+
+
+@dataclass(frozen=True)
+class ReadyOrPaused(WaitCondition):
+    """The goal of `--wait`."""
+
+    def reached(self, document: Document) -> bool:
+        return super().reached(document) or (bool(paused_rollouts(document)) and not stalled(document))
 
 
 @dataclass(frozen=True)
@@ -285,6 +319,7 @@ class Value:
 
 Goal = WaitCondition | Created | Gone | Value
 READY = WaitCondition("Ready")
+READY_OR_PAUSED = ReadyOrPaused("Ready")
 
 
 def parse_goal(text: str) -> Goal:

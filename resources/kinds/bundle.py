@@ -8,8 +8,10 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
+from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
+from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -40,14 +42,12 @@ class IntraReplicaPlacement(Frozen):
     """Whether the jobs of a replica must share a zone (`hard`), prefer to (`soft`), or ignore zones (`off`)."""
 
 
-class UpdateRule(Frozen):
+class UpdateRule(UpdatePolicy):
     """How a change is rolled out."""
 
     strategy: Literal["backupFirst", "allAtOnce"] = "backupFirst"
     """`backupFirst` updates the backup replica and waits until it is ready before updating the primary; the jobs of an
-    entry with `count` are updated one at a time. `allAtOnce` updates all jobs concurrently."""
-    max_unavailable: Annotated[Int, Field(ge=1, le=10_000)] = 1
-    """The number of jobs per entry that updates, reloads and moves together may take out of service."""
+    entry with `count` are updated in batches. `allAtOnce` updates all jobs concurrently."""
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout stops if the updated jobs that it is waiting for are not ready within this time."""
 
@@ -148,7 +148,7 @@ class MemberCounts(Frozen):
     """The number of those jobs that are ready."""
 
 
-class Rollout(Frozen):
+class Rollout(RolloutProgress):
     """The progress of the latest change."""
 
     phase: Literal["idle", "backup", "primary", "all", "stopped"] = "idle"
@@ -158,10 +158,6 @@ class Rollout(Frozen):
     """The number of jobs that are running the new spec."""
     total: int = 0
     """The number of jobs that the rollout covers."""
-    since: Instant | None = None
-    """When the rollout began to wait for its current step. `update.readyTimeoutSeconds` counts from this time."""
-    target: str = ""
-    """A digest of the job specs that are being rolled out."""
 
 
 class Broken(Frozen):
@@ -192,6 +188,10 @@ class BundleStatus(Status):
     an entry."""
     rollout: Rollout = Rollout()
     """The progress of the latest change."""
+    images: tuple[ImagePin, ...] = ()
+    """The image digest of each entry that names its image by a tag, except cron jobs."""
+    templates: dict[Text, Int] = Field(default_factory=dict)
+    """The generation of each template that this status is based on, by name."""
     broken: Broken | None = None
     """The failure that broke the bundle. Set while `state` is `broken`."""
     delete_at: Instant | None = None

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from rmctl.controllers.expansion import INSTANCE_FINALIZER
+from rmctl.controllers.disruption import Budget
+from rmctl.controllers.expansion import INSTANCE_FINALIZER, run_fingerprint
 from rmctl.controllers.kinds.job.controller import JobController
-from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling
+from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
@@ -18,7 +19,8 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Permit
 from rmctl.resources.kinds.migration import Migration, MigrationSpec, MigrationStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
@@ -58,6 +60,25 @@ def a_job(
     )
 
 
+def a_peer(
+    name: str, *, ready: bool = True, permit: str | None = None, spec: Document | None = None, **status: Any
+) -> Job:
+    """A job of the bundle `ch` that is running its spec. `permit` is the cause of a permit that it holds."""
+    _, role, job_name = name.split(".")
+    member = int(job_name.rpartition("-")[2]) if "-" in job_name else 1
+    job = a_job(name=name, uid=name, role=role, jobName=job_name, member=member, **(spec or {}))
+    held = None if permit is None else Permit(cause=permit, since=START, deadline=START + 600, instance=f"{name}.1.1")
+    fields = {
+        "phase": "running",
+        "plans": 1,
+        "instance_id": f"{name}.1.1",
+        "run_fingerprint": run_fingerprint(job.spec),
+        "conditions": (conditions.condition("Ready", ready, "Any"),),
+        "disruption": held,
+    }
+    return replace(job, status=JobStatus(**(fields | status)))
+
+
 def a_pool_resource(**fields: Any) -> Pool:
     document = a_pool(**fields)
     return Pool(Ref("pool", "local"), "p", 1, 1, PoolSpec.model_validate(document), PoolStatus(), document)
@@ -75,6 +96,11 @@ class Stage:
     effects: dict[str, EffectRecord] = field(default_factory=dict)
     allocations: dict[str, Allocation] = field(default_factory=dict)
     siblings: list[Sibling] = field(default_factory=list)
+    sibling_jobs: list[Job] = field(default_factory=list)
+    budget: Budget = field(default_factory=Budget)
+    owner_restarted_at: float | None = None
+    missing_secret: str | None = None
+    drains: dict[str, Drain] = field(default_factory=dict)
     fleet: FleetView = field(default_factory=FleetView)
     unheard: frozenset[str] = frozenset()
     agents_expected: bool = False
@@ -138,6 +164,13 @@ class Stage:
             self.fleet.put_claim(claim_of(claim))
         return self
 
+    def peer(self, name: str = "ch.backup.web", **status: Any) -> Stage:
+        """Add or replace a sibling, as `a_peer` makes it."""
+        job = a_peer(name, **status)
+        self.sibling_jobs = [*(other for other in self.sibling_jobs if other.name != name), job]
+        self.siblings = [_sibling(other, self.now, moves=False) for other in self.sibling_jobs]
+        return self
+
     def view(self) -> JobView:
         return JobView(
             pool=self.pool,
@@ -146,6 +179,11 @@ class Stage:
             effects=dict(self.effects),
             nodes=dict(self.nodes),
             siblings=tuple(self.siblings),
+            sibling_jobs=tuple(self.sibling_jobs),
+            budget=self.budget,
+            owner_restarted_at=self.owner_restarted_at,
+            missing_secret=self.missing_secret,
+            drains=dict(self.drains),
             fleet=self.fleet,
             unheard=self.unheard,
             agents_expected=self.agents_expected,
