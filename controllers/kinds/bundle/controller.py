@@ -63,7 +63,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     plan = plan_rollout(bundle, expected, documents, view, now)
     present = partial(held_document, bundle, broken=broken is not None)
     documents |= {name: present(jobs[name]) for name in plan.held}
-    addressing = with_addresses(bundle, expected, documents, plan.held, jobs, view.neighbours, present)
+    addressing = with_addresses(expected, documents, plan.held, jobs, view.neighbours, present)
     children = changes(bundle, expected, addressing.documents, jobs)
     status = _status(bundle, view, expected, broken, replace(plan, waiting=addressing.waiting))
     status = status.model_copy(update={"uses": addressing.uses, "images": images})
