@@ -49,7 +49,8 @@ class MigrationSpec(Spec):
     override_reservation: Bool = False
     """Allow the job to move to an exclusive hot spare that is reserved for other templates."""
     force: Bool = False
-    """Interrupt the job even if its other replica is not ready. Requires `reason`."""
+    """Move the job even if it is the last ready one of its entry, or evict it if it is running to completion. Requires
+    `reason`."""
     reason: Text = ""
     """Why the job is moved."""
     abort: Abort | None = None
@@ -97,6 +98,8 @@ class MigrationStatus(Status):
     are gone, and the job starts afresh."""
     reason: str = ""
     """Why the migration is waiting, was aborted, or was lost."""
+    evicted: bool = False
+    """Whether the move was aborted because the job was evicted instead, as `force` does to a run-to-completion job."""
 
     @property
     def over(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -36,14 +36,16 @@ class Movers:
         self._random = world.random
         self._write = write
 
-    def migrate(self) -> None:
+    def migrate(self, strategies: Sequence[str | None] = STRATEGIES, forced: float = 0.0) -> None:
         """Ask a job to move, now and then to a certain node. Controllers ask without the checks of the API."""
         pick = self._random.choice
         draw, name = self._random.random(), f"{self._random.getrandbits(32):08x}"
         target = pick(self._world.nodes).name if self._random.random() < 0.3 else None
         document: Document = {
-            name: value for name, value in {"strategy": pick(STRATEGIES), "targetNodeId": target}.items() if value
+            name: value for name, value in {"strategy": pick(strategies), "targetNodeId": target}.items() if value
         }
+        if forced and self._random.random() < forced:
+            document |= {"force": True, "reason": "it cannot wait"}
         checked = self._random.random() < 0.7
 
         def ask(tx: Tx) -> None:
@@ -90,8 +92,8 @@ class Movers:
             document |= {"force": True, "reason": "the disk fails", "timeoutMs": pick([0, *DRAIN_MS])}
         self._write(lambda tx: [drains.request(tx, node, document) for node in nodes if _is_known(tx, node)])
 
-    def uncordon(self) -> None:
-        node, abort_moves = self._pick_node(), self._random.random() < 0.5
+    def uncordon(self, node: str = "") -> None:
+        node, abort_moves = node or self._pick_node(), self._random.random() < 0.5
 
         def uncordon(tx: Tx) -> None:
             with suppress(Problem):  # its machine is being terminated

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 PROJECT = "default"
 TEMPLATES = ("encode", "mux")
 ANSWER_SECONDS = 30.0
+READY_TIMEOUT_SECONDS = 60
+"""Well within `settle_seconds`: an unschedulable job holds its permit, and delays its rollout, for this long."""
 INITIAL: dict[tuple[str, str], Document] = {
     ("reservation", "short"): {"pool": "local", "amounts": {"vcpuMilli": 100}, "durationSeconds": 90},
     ("reservation", "held"): {"pool": "local", "amounts": {"vcpuMilli": 1500}, "durationSeconds": 150, "holder": "b0"},
@@ -46,7 +48,7 @@ class Client:
         self._world = world
         self._random = world.random
         self._last = ""
-        self._movers = Movers(world, self._write)
+        self._movers = Movers(world, self.write)
         self.acknowledged: dict[str, str | None] = {}
         self._overwritten: set[str] = set()
         """Bundles whose last write is a request that had timed out."""
@@ -71,7 +73,7 @@ class Client:
             operation = self._random.choices(names, weights)[0]
             getattr(self, "_" + operation.replace(" ", "_"))()
 
-    def _write(self, work: Callable[[Tx], Any]) -> Any:
+    def write(self, work: Callable[[Tx], Any]) -> Any:
         while self._world.server is None:
             self._world.scheduler.sleep(0.5)
         server = self._world.pick_server()
@@ -111,7 +113,7 @@ class Client:
             elif not found.deleting:
                 resources.replace(tx, found, document=document)
 
-        self._write(reserve)
+        self.write(reserve)
 
     def _seesaw(self) -> None:
         """Two jobs compete for the same capacity: one starts at about the moment at which the other one stops."""
@@ -131,7 +133,7 @@ class Client:
             if job is not None:
                 _set_active(tx, job, active=active, now=not active)
 
-        self._write(turn)
+        self.write(turn)
 
     def _put(self, name: str, document: Document | None) -> None:
         ref = Ref("bundle", name, PROJECT)
@@ -167,7 +169,7 @@ class Client:
             return work(tx)
 
         self.acknowledged.pop(name, None)
-        answer = self._write(write)
+        answer = self.write(write)
         if answer is not LOST and not isinstance(answer, Exception) and name not in self._overwritten:
             self.acknowledged[name] = answer
 
@@ -178,10 +180,10 @@ class Client:
             jobs[1][pick(["coLocateWith", "separateFrom"])] = ["j0"]
         if profile.counts:
             self._connect(jobs)
-        more: Document = {}
+        more: Document = {"update": {"readyTimeoutSeconds": READY_TIMEOUT_SECONDS}}
         if self._random.random() < profile.copies:
             more["resiliencePolicy"] = {"sameNode": pick(["forbid", "allow"])}
-            more["update"] = {"strategy": pick(["backupFirst", "allAtOnce"]), "readyTimeoutSeconds": 60}
+            more["update"]["strategy"] = pick(["backupFirst", "allAtOnce"])
         return {"pool": "local", "jobs": jobs, **more}
 
     def _connect(self, jobs: list[Document]) -> None:
@@ -242,7 +244,7 @@ class Client:
                 job = jobs[int(draw * len(jobs))]
                 _set_active(tx, job, active=active, now=now)
 
-        self._write(switch)
+        self.write(switch)
 
     def _restart(self) -> None:
         ref = Ref("bundle", self._pick_bundle(), PROJECT)
@@ -265,7 +267,7 @@ class Client:
             if found is not None:
                 resources.replace(tx, found, document={**found.document, "cordoned": cordoned})
 
-        self._write(cordon)
+        self.write(cordon)
 
     def _delete_machine(self) -> None:
         """Delete a node that has its machine from the cloud, if possible one whose launch is under way."""
@@ -277,7 +279,7 @@ class Client:
             if found := launching or ordered:
                 resources.request_deletion(tx, found[int(draw * len(found))])
 
-        self._write(delete)
+        self.write(delete)
 
     def _spares(self) -> None:
         """Change how many spares the pool keeps ready, or delete its spare pool."""
@@ -294,7 +296,7 @@ class Client:
             elif not found.deleting:
                 resources.replace(tx, found, document={**found.document, "targetCount": target})
 
-        self._write(put)
+        self.write(put)
 
     def _service(self) -> None:
         """Create, change or delete a node service. Some select only a part of the nodes."""
@@ -306,7 +308,9 @@ class Client:
             "requirements": {"requiredCapacity": pick([0.5, 1])},
             "onDisconnect": pick(["replace", "stop", "hold"]),
         }
-        document = {"pool": "local", "nodes": pick(["", "", "odd"]), "update": {"maxUnavailable": pick([1, 2])}}
+        selector = pick(["", "", "odd"])
+        update = {"maxUnavailable": pick([1, 2]), "readyTimeoutSeconds": READY_TIMEOUT_SECONDS}
+        document = {"pool": "local", "nodes": selector, "update": update}
         deleted = self._random.random() < 0.25
 
         def put(tx: Tx) -> None:
@@ -318,7 +322,7 @@ class Client:
             elif not found.deleting:
                 resources.replace(tx, found, document={**document, "job": job})
 
-        self._write(put)
+        self.write(put)
 
     def _label(self) -> None:
         """Change whether the node services with a selector select a node."""
@@ -330,7 +334,7 @@ class Client:
                 others = {key: value for key, value in found.labels.items() if key != "odd"}
                 resources.replace(tx, found, labels=others if "odd" in found.labels else {**others, "odd": "1"})
 
-        self._write(label)
+        self.write(label)
 
     def _migrate(self) -> None:
         self._movers.migrate()
@@ -360,7 +364,7 @@ class Client:
                     said = {**found.annotations, LOST_ANNOTATION: rfc3339(tx.now)}
                     resources.replace(tx, found, annotations=said)
 
-            self._write(give_up)
+            self.write(give_up)
 
     def _patience(self) -> None:
         """Change the time limits after which nodes are silent and lost."""
@@ -372,10 +376,10 @@ class Client:
             resources.replace(tx, pool, document={**pool.document, "disconnect": disconnect})
 
         self._world.lost_seconds = min(self._world.lost_seconds, limits[1])
-        self._write(change)
+        self.write(change)
 
     def _place(self, ref: Ref, document: Document) -> None:
-        self._write(lambda tx: resources.find(tx, ref) or resources.create(tx, ref, document))
+        self.write(lambda tx: resources.find(tx, ref) or resources.create(tx, ref, document))
 
     def _template(self, name: str | None = None) -> None:
         ref = Ref("template", name or self._random.choice(TEMPLATES), PROJECT)
@@ -388,7 +392,7 @@ class Client:
             else:
                 resources.replace(tx, found, document=document)
 
-        self._write(put)
+        self.write(put)
 
 
 def _set_active(tx: Tx, job: Resource[Any, Any], *, active: bool, now: bool) -> None:

@@ -20,8 +20,10 @@ from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
 from tests.simulation.faults import Faults
 from tests.simulation.final_checks import FinalChecks
+from tests.simulation.images import Registry
 from tests.simulation.machine import Process
 from tests.simulation.machines import Machines
+from tests.simulation.mix import Mix
 from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.rented import Rented
 from tests.simulation.scheduler import Scheduler
@@ -66,7 +68,9 @@ class World:
         self.disk = Disk(self.scheduler, seed, self.fail, file=self.profile.file)
         self.outside = Simulated(self.scheduler, "outside")
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
+        self.registry = Registry()
         self.client = Client(self)
+        self.mix = Mix(self) if self.profile.mixed else None
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
@@ -75,7 +79,7 @@ class World:
             self._prepare()
             for _ in range(self.profile.servers):
                 self.boot()
-            self.run_fault("client", self.client.run)
+            self.run_fault("client", (self.mix or self.client).run)
             Faults(self).begin()
             self.machines.begin()
             self.outside.spawn("healer", self._heal)
@@ -200,16 +204,22 @@ class World:
             node.link.restore()
             if not node.up:
                 node.start()
+        self._settle()
+        if self.mix is not None and self.mix.finale is not None:
+            self.mix.finale()
+            self._settle()
+        self._over = True
+
+    def _settle(self) -> None:
         patience = self.scheduler.monotonic + self.profile.settle_seconds
         good = 0
         while good < 2:
             self.scheduler.sleep(8.0)
-            problems = self.final_checks.problems()
-            good = 0 if problems else good + 1
-            if problems and self.scheduler.monotonic > patience:
-                self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problems[0]}")
-                return
-        self._over = True
+            problem = self.final_checks.first_problem()
+            good = 0 if problem else good + 1
+            if problem and self.scheduler.monotonic > patience:
+                self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problem}")
+                self.scheduler.pause()  # the run ends here
 
     # what nodes and watchers ask
 
