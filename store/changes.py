@@ -23,6 +23,9 @@ REVISIONS = Numbering(changes.c.revision)
 _insert = prepared(insert(changes))
 _head = prepared(select(func.coalesce(func.max(changes.c.revision), 0)))
 _oldest = prepared(select(func.coalesce(func.min(changes.c.revision), 0)))
+_touched = prepared(
+    select(changes.c.kind, changes.c.name, changes.c.project, changes.c.uid).where(changes.c.revision > bindparam("r"))
+)
 
 
 @dataclass(frozen=True)
@@ -67,6 +70,14 @@ def head(tx: Tx) -> int:
 def oldest(tx: Tx) -> int:
     """The oldest revision that is still kept, 0 in an empty store."""
     return int(tx.execute(_oldest).scalar_one())
+
+
+def touched_since(tx: Tx, revision: int) -> set[Ref | str] | None:
+    """The refs and uids of the resources with a later change or event. None if the log does not reach back so far."""
+    if not oldest(tx) - 1 <= revision <= head(tx):
+        return None
+    rows = set(tx.execute(_touched, {"r": revision}).all())
+    return {row.uid for row in rows} | {Ref(row.kind, row.name, row.project) for row in rows if row.kind != "event"}
 
 
 def since(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy.sql import Executable
@@ -11,6 +13,7 @@ from sqlalchemy.sql import Executable
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store.db.kept import Kept
+from rmctl.store.db.read_ahead import ReadAhead, ReadSet
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.transaction import Parameters, Tx
 from rmctl.store.errors import ReadOnly
@@ -20,21 +23,45 @@ T = TypeVar("T")
 AnyResource = Resource[Any, Any]
 
 
+@dataclass
+class Journal:
+    """The rows that a draft was asked to defer, with their keys, and its notes. A direct write makes it incomplete."""
+
+    rows: list[tuple[Statement, dict[str, Any], tuple[Hashable, ...]]] = field(default_factory=list)
+    notes: list[object] = field(default_factory=list)
+    is_complete: bool = True
+
+
 class Draft(Tx):
     """A read-only snapshot with an in-memory overlay, on which the functions of a real write run unchanged.
 
     Resources that they create, change or remove are visible to later calls of `resources.find`, `list_all` and
     `labelled`. Writes to all other tables are discarded. `checkpoint` is called before each statement; it may pause
-    the draft, or raise to end it.
+    the draft, or raise to end it. `read_set` collects its lookups, so that the real write or another draft
+    can read ahead.
     """
 
     kept: _Overlay
 
-    def __init__(self, snapshot: Tx, new_uuid: Callable[[], str], checkpoint: Callable[[], None]) -> None:
-        super().__init__(snapshot._pinned, snapshot.now, writable=False, new_uuid=new_uuid, kept=_Overlay())  # noqa: SLF001
+    def __init__(
+        self, snapshot: Tx, new_uuid: Callable[[], str], checkpoint: Callable[[], None], read_set: ReadSet | None = None
+    ) -> None:
+        self.read_set = read_set or ReadSet()
+        overlay = _Overlay(self.read_set)
+        super().__init__(snapshot._pinned, snapshot.now, writable=False, new_uuid=new_uuid, kept=overlay)  # noqa: SLF001
+        self.read_ahead = ReadAhead(self.read_set)
         self._checkpoint = checkpoint
+        self._journal: Journal | None = None
         self.new_specs: set[Ref] = set()
         self.buffer.deferring = True  # revisions and event ids then count up in memory; the rollback resets it
+
+    @contextmanager
+    def journaling(self) -> Iterator[Journal]:
+        self._journal = Journal()
+        try:
+            yield self._journal
+        finally:
+            self._journal = None
 
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         self._checkpoint()
@@ -42,18 +69,26 @@ class Draft(Tx):
 
     def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> Any:
         self._checkpoint()
+        if query.batchable:
+            self.read_set.add(query, parameters, key)
         return super().lookup(query, parameters, key)
 
     def defer(self, statement: Statement, values: dict[str, Any], *keys: Hashable, certain: bool = True) -> bool:  # noqa: ARG002
         self._checkpoint()
+        if self._journal is not None:
+            self._journal.rows.append((statement, values, keys))
         return True
 
     def write(self, statement: Statement | Executable, parameters: Parameters = None, owner: str | None = None) -> Any:  # noqa: ARG002
         self._checkpoint()
+        if self._journal is not None:
+            self._journal.is_complete = False
         return _Discarded()
 
     def notify(self, value: object) -> None:
         """Listeners and followers never hear of a draft."""
+        if self._journal is not None:
+            self._journal.notes.append(value)
         match value:
             case ResourceWritten(resource=new, before=old) if old is None or old.generation != new.generation:
                 self.new_specs.add(new.ref)
@@ -72,13 +107,17 @@ class _Discarded(NamedTuple):
 class _Overlay(Kept):
     """Evicts nothing, and never replaces a drafted resource with its stored version."""
 
-    def __init__(self) -> None:
+    def __init__(self, read_set: ReadSet) -> None:
         super().__init__(sys.maxsize)
         self.drafted: dict[str, dict[Ref, AnyResource | None]] = {}
         """By kind. None stands for a removed resource."""
+        self._read_set = read_set
 
     def read(self, resource: AnyResource) -> None:
-        if self.drafted.get(resource.ref.kind, {}).get(resource.ref, resource) is resource:
+        drafted = self.drafted.get(resource.ref.kind, {})
+        if resource.ref not in drafted:
+            self._read_set.resources[resource.uid] = resource
+        if drafted.get(resource.ref, resource) is resource:
             super().read(resource)
 
     def write(self, resource: AnyResource) -> None:

@@ -156,3 +156,7 @@ class TransactionLost(StoreError):
 
 class RunAgain(TransactionLost):
     """A failure cannot be undone alone: the writer runs the transaction again, statement by statement."""
+
+
+class RehearsalOutdated(Exception):
+    """Too much has changed since a write was rehearsed. Nothing is stored, and the write is rehearsed again."""

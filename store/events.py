@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from json.encoder import encode_basestring
 from typing import Any
 
-from sqlalchemy import Row, and_, bindparam, case, delete, func, insert, or_, select, update
+from sqlalchemy import ColumnElement, Row, and_, bindparam, case, delete, func, insert, or_, select, update
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -17,12 +17,13 @@ from rmctl.resources.records.event import AUDIT, Event, Severity
 from rmctl.store import changes
 from rmctl.store.db.json_text import json_text
 from rmctl.store.db.numbering import Numbering
-from rmctl.store.db.statements import prepared
+from rmctl.store.db.statements import Statement, prepared
 from rmctl.store.db.tables import events as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import TooLarge
 from rmctl.store.notifications import EventRecorded
 
+IDS = Numbering(table.c.id)
 MAX_PAYLOAD = 64 * 1024
 KEEP_NORMAL = 50
 KEEP_WARNING = 100
@@ -50,16 +51,24 @@ class EventRecord:
 
 
 _is_same = and_(table.c.type == bindparam("t"), table.c.severity == bindparam("s"), table.c.message == bindparam("m"))
-_known = prepared(
-    select(
+_same_severity = and_(table.c.severity == bindparam("s"), table.c.type != AUDIT)
+
+
+def _summary_of(counted: ColumnElement[bool]) -> Statement:
+    """The row of an equal event, the number of rows that count towards the limit, and at the limit the oldest one."""
+    of_resource, total = table.c.uid == bindparam("u"), func.count(case((counted, 1)))
+    oldest = select(table.c.id).where(of_resource, counted).order_by(table.c.last_at, table.c.id).limit(1)
+    query = select(
         func.max(case((_is_same, table.c.id))).label("same"),
-        func.count(case((and_(table.c.severity == bindparam("s"), table.c.type != AUDIT), 1))).label("others"),
-        func.count(case((table.c.type == AUDIT, 1))).label("audit"),
-    ).where(table.c.uid == bindparam("u"))
-)
-"""The row of an equal event, and how many rows there are."""
-_by_id = prepared(select(table).where(table.c.id == bindparam("i")))
-_numbers = Numbering(table.c.id)
+        func.max(case((_is_same, table.c.count))).label("repeats"),
+        func.max(case((_is_same, table.c.first_at))).label("first_at"),
+        total.label("total"),
+        case((total == bindparam("keep"), oldest.correlate(None).scalar_subquery())).label("oldest"),
+    )
+    return prepared(query.where(of_resource), batchable=True)
+
+
+_summary, _summary_audit = _summary_of(_same_severity), _summary_of(table.c.type == AUDIT)
 _titles = prepared(select(table.c.type, table.c.message).where(table.c.uid == bindparam("u")).order_by(table.c.id))
 _insert = prepared(insert(table))
 _delete = prepared(delete(table).where(table.c.id == bindparam("i")))
@@ -71,7 +80,7 @@ _surplus_of = (
     .order_by(table.c.last_at.desc(), table.c.id.desc())
     .offset(bindparam("keep"))
 )
-_surplus = prepared(_surplus_of.where(table.c.severity == bindparam("s"), table.c.type != AUDIT))
+_surplus = prepared(_surplus_of.where(_same_severity))
 _surplus_audit = prepared(_surplus_of.where(table.c.type == AUDIT))
 
 
@@ -83,16 +92,23 @@ def add(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     titles = tx.known("events", uid)
     if titles is not None and (event.type, event.message) not in titles:
         return add_new(tx, ref, uid, event)
-    known = tx.lookup(_known, {"u": uid, "t": event.type, "s": event.severity, "m": event.message}, uid).first()
+    values = {"u": uid, "t": event.type, "s": event.severity, "m": event.message, "keep": _most(event)}
+    known = tx.lookup(_summary_audit if event.type == AUDIT else _summary, values, _key(uid, event)).first()
     if known.same is None:
         number = add_new(tx, ref, uid, event)
     else:
         number = int(known.same)
-        _count_up(tx, tx.lookup(_by_id, {"i": number}, uid).first(), ref, event)
-    rows = (known.audit if event.type == AUDIT else known.others) + (known.same is None)
-    if rows > _most(event):
+        _count_up(tx, known, ref, uid, event)
+    if known.total > _most(event):
         _trim(tx, uid, event)
+    elif known.same is None and known.oldest is not None:
+        tx.defer(_delete, {"i": known.oldest}, uid, _key(uid, event))
     return number
+
+
+def _key(uid: str, event: Event) -> tuple[str, bool]:
+    """A write adds an audit event and another one, and neither affects the summary for the other."""
+    return uid, event.type == AUDIT
 
 
 def _most(event: Event) -> int:
@@ -104,7 +120,7 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     """Record an event that cannot have an equal one yet. Surplus rows are deleted by the next `add`."""
     payload = _bounded(event)
     revision = _append(tx, "ADDED", ref, uid, event, payload, count=1, first=tx.now)
-    number, titles = _numbers.take(tx), tx.known("events", uid)
+    number, titles = IDS.take(tx), tx.known("events", uid)
     tx.defer(
         _insert,
         {
@@ -123,6 +139,7 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
             "revision": revision,
         },
         uid,
+        _key(uid, event),
     )
     if titles is not None and len(titles) < MOST_KNOWN and event.message.isprintable():  # else it may be stored altered
         tx.keep("events", uid, (*titles, (event.type, event.message)))
@@ -130,12 +147,12 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     return number
 
 
-def _count_up(tx: Tx, found: Row[Any], ref: Ref, event: Event) -> None:
+def _count_up(tx: Tx, known: Row[Any], ref: Ref, uid: str, event: Event) -> None:
     payload = _bounded(event)
-    count = found._mapping["count"] + 1
-    revision = _append(tx, "MODIFIED", ref, found.uid, event, payload, count=count, first=found.first_at)
-    values = {"b_id": found.id, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
-    tx.defer(_raise_count, values, found.uid)
+    count = known.repeats + 1
+    revision = _append(tx, "MODIFIED", ref, uid, event, payload, count=count, first=known.first_at)
+    values = {"b_id": known.same, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
+    tx.defer(_raise_count, values, uid, _key(uid, event))
     tx.notify(EventRecorded(ref, event.type))
 
 

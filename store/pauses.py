@@ -24,7 +24,9 @@ PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
 _columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations)
 _by_uid = prepared(_columns.where(table.c.uid == bindparam("u")))
-_pool = prepared(_columns.where(table.c.kind == "pool", table.c.project == "", table.c.name == bindparam("n")))
+_pool = prepared(
+    _columns.where(table.c.kind == "pool", table.c.project == "", table.c.name == bindparam("n")), batchable=True
+)
 _members = (
     select(table.c.kind, table.c.project, table.c.name, table.c.spec)
     .where(table.c.kind.in_(["node", "bundle", "job"]))
@@ -58,7 +60,7 @@ def _annotations_of(tx: Tx, *, uid: str = "", pool: str = "") -> tuple[Ref, Mapp
         known = tx.kept.by_uid(uid) if uid else tx.kept.find(Ref("pool", pool))
         if known is not None:
             return known.ref, known.annotations
-    row = tx.execute(_by_uid, {"u": uid}).first() if uid else tx.execute(_pool, {"n": pool}).first()
+    row = (tx.lookup(_by_uid, {"u": uid}, uid) if uid else tx.lookup(_pool, {"n": pool}, Ref("pool", pool))).first()
     if row is None:
         return None
     return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}

@@ -155,12 +155,21 @@ def corrupt_refs(rows: Iterable[Any]) -> list[str]:
     return [str(Ref(row["kind"], row["name"], row["project"])) for row in rows if checksum(row) != row["checksum"]]
 
 
-def resource_of(row: Any) -> AnyResource:
-    """Build the resource of a row. Raises Corrupt if the row does not match its checksum."""
+def resource_of(row: Any, earlier: AnyResource | None = None) -> AnyResource:
+    """Build the resource of a row. Raises Corrupt if the row does not match its checksum.
+
+    An `earlier` version of the resource provides the spec and the status, if their text is unchanged.
+    """
     verified(row)
     kind = registry.stored_kind(row.kind)
-    document, spec = parse_spec(kind.spec, row.spec)
-    status = parse_status(kind.status, row.status)
+    if earlier is not None and type(earlier.spec) is kind.spec and earlier.texts.spec == row.spec:
+        document, spec = earlier.document, earlier.spec
+    else:
+        document, spec = parse_spec(kind.spec, row.spec)
+    if earlier is not None and type(earlier.status) is kind.status and earlier.texts.status_text == row.status:
+        status = earlier.status
+    else:
+        status = parse_status(kind.status, row.status)
     return kind.resource(
         ref=Ref(row.kind, row.name, row.project),
         uid=row.uid,

@@ -16,6 +16,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Kept, Spec, Status
 from rmctl.store import changes, events, queue, resource_rows, write_hooks
+from rmctl.store.db.read_ahead import ReadSet
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import resources as table
@@ -42,7 +43,8 @@ from rmctl.store.specs import generations, labels
 _by_ref = prepared(
     select(table).where(
         table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n")
-    )
+    ),
+    batchable=True,
 )
 _by_uid = prepared(select(table).where(table.c.uid == bindparam("u")))
 _owned = prepared(select(table).where(table.c.owner == bindparam("o")).order_by(table.c.kind, table.c.name))
@@ -89,13 +91,17 @@ def find(tx: Tx, ref: Ref) -> AnyResource | None:
     return None
 
 
+def expect_find(expected: ReadSet, ref: Ref) -> None:
+    expected.add(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}, ref)
+
+
 def _read(tx: Tx, row: Any) -> AnyResource:
     """The resource of a row; in a write the kept one, if it is the same. Raises Corrupt."""
     if tx.kept is None:
         return resource_of(row)
     known = tx.kept.by_uid(row.uid)
     if known is None or known.resource_version != row.resource_version:
-        known = resource_of(row)
+        known = resource_of(row, None if tx.read_ahead is None else tx.read_ahead.resources.get(row.uid))
         tx.kept.read(known)
     return known
 
@@ -265,12 +271,15 @@ def replace(
     document: Document | None = None,
     labels: Mapping[str, str] | None = None,
     annotations: Mapping[str, str] | None = None,
+    spec: Spec | None = None,
 ) -> AnyResource:
     """Replace document, labels or annotations. If nothing differs, nothing is written.
 
-    A changed document raises the generation. Raises Conflict, and BeingDeleted for a changed document.
+    A changed document raises the generation. `spec` is the document, if the caller has parsed it already.
+    Raises Conflict, and BeingDeleted for a changed document.
     """
-    differs = document is not None and canonical(document) != canonical(resource.document)
+    text = None if document is None else canonical(document)
+    differs = text is not None and text != canonical(resource.document)
     new = changed(
         resource,
         labels=resource.labels if labels is None else dict(labels),
@@ -278,10 +287,12 @@ def replace(
     )
     if differs:
         assert document is not None
+        assert text is not None
         if resource.deletion_timestamp is not None:
             raise BeingDeleted(resource.ref, resource.deletion_timestamp)
-        spec = registry.stored_kind(resource.ref.kind).spec.model_validate(document)
-        new = changed(new, document=document, spec=spec, generation=resource.generation + 1)
+        spec = spec or registry.stored_kind(resource.ref.kind).spec.model_validate(document)
+        texts = texts_of(resource, resource.status)._replace(document=document, spec=text)
+        new = changed(new, document=document, spec=spec, generation=resource.generation + 1, texts=texts)
     elif new.labels == resource.labels and new.annotations == resource.annotations:
         return resource
     stored = _write(tx, resource, new)
@@ -289,6 +300,20 @@ def replace(
         events.add(tx, resource.ref, resource.uid, Event("SpecChanged", f"generation {stored.generation}"))
     queue.enqueue_applied(tx, resource.ref)
     return stored
+
+
+def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
+    """Do the rest of `create` or `replace`, for a resource without an owner whose rows were replayed from a draft."""
+    _keep(tx, stored)
+    if old is None:
+        _know_new(tx, stored.uid)
+        tx.forget("events", stored.uid)
+        queue.expect_new(tx, stored.ref)
+    _update_label_lists(tx, stored, {} if old is None else old.labels)
+    if old is None or stored.generation != old.generation:
+        write_hooks.after_write(tx, stored)
+    tx.notify(ResourceWritten(stored, old))
+    queue.enqueue_applied(tx, stored.ref)
 
 
 def replace_status(
@@ -380,12 +405,16 @@ def _keep(tx: Tx, resource: AnyResource) -> None:
 def _replace_labels(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
     if resource.labels is not before and dict(resource.labels) != dict(before):
         labels.replace(tx, resource.uid, resource.ref.kind, resource.labels, before)
-        for key, value in {*resource.labels.items(), *before.items()}:
-            name = labels.list_name(resource.ref.kind, key, value)
-            if before:
-                tx.forget("labelled", name)
-            else:
-                _list_too(tx, "labelled", name, resource.ref)
+        _update_label_lists(tx, resource, before)
+
+
+def _update_label_lists(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
+    for key, value in {*resource.labels.items(), *before.items()}:
+        name = labels.list_name(resource.ref.kind, key, value)
+        if before:
+            tx.forget("labelled", name)
+        else:
+            _list_too(tx, "labelled", name, resource.ref)
 
 
 def wake(tx: Tx, uid: str, seconds: float = 0.0) -> bool:

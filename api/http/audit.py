@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 import structlog
@@ -30,9 +31,12 @@ log = structlog.get_logger("rmctl.audit")
 
 def record(tx: Tx, ref: Ref, uid: str, verb: str, *, by: str, reason: str = "", **more: Any) -> None:
     """Record that a user did something to a resource, and the reason."""
+    events.add(tx, ref, uid, _event(verb, by, reason, more))
+
+
+def _event(verb: str, by: str, reason: str, more: Mapping[str, Any]) -> Event:
     suffix = f": {reason}" if reason else ""
-    payload = {"verb": verb, "by": by, "reason": reason, **more}
-    events.add(tx, ref, uid, Event(AUDIT, f"{printable(by)} {verb}{suffix}", payload=payload))
+    return Event(AUDIT, f"{printable(by)} {verb}{suffix}", payload={"verb": verb, "by": by, "reason": reason, **more})
 
 
 def record_server_action(tx: Tx, verb: str, *, by: str, reason: str = "", **more: Any) -> None:
@@ -65,7 +69,8 @@ def record_write(
             verb = f"applied generation {resource.generation}"
         case _:
             verb = "changed labels or annotations"
-    record(tx, resource.ref, resource.uid, verb, by=caller.name)
+    add = events.add_new if outcome == "created" else events.add
+    add(tx, resource.ref, resource.uid, _event(verb, caller.name, "", {}))
     if spec_moved and outcome != "deleted":
         generations.record(tx, resource, caller.name, repeats)
         if outcome == "configured" and repeats is None:

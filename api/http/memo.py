@@ -32,6 +32,11 @@ class Memo:
             entry = self._entries[key] = _Entry(inputs, recorder.reads, compute(cast("Lookups", recorder)))
         return cast("T", entry.result)
 
+    def holds(self, key: Hashable, lookups: Lookups) -> bool:
+        """Whether the lookups behind a result are unchanged. True if there is no such result."""
+        entry = self._entries.get(key)
+        return entry is None or _still_hold(entry.reads, lookups)
+
 
 def _still_hold(reads: Reads, lookups: Lookups) -> bool:
     return all(getattr(lookups, method)(*arguments) == result for (method, arguments), result in reads.items())

@@ -8,15 +8,17 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
 from rmctl.api.http.pending_writes import await_write
 from rmctl.api.http.problems import Problem, TimedOut
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
+from rmctl.store.db.read_ahead import ReadAhead, ReadSet
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
-from rmctl.store.errors import Failed
+from rmctl.store.errors import Failed, RehearsalOutdated
 from rmctl.store.store import Store
 
 T = TypeVar("T")
@@ -30,7 +32,8 @@ DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_SECONDS = 50.0
 """The limit on a draft's wait for a thread, and on its CPU time. A busy machine does not make a running draft fail."""
-SLICE_SECONDS = 0.02
+SLICE_SECONDS = 0.05
+"""The CPU time that a draft gets between two waits for the writer."""
 YIELD_SECONDS = 0.25
 
 
@@ -43,25 +46,31 @@ class _Pacer:
         self._queued_at = time.monotonic()
         self._cpu_deadline = 0.0
         self._slice_ends = 0.0
+        """In CPU time: beside a busy writer, a slice of elapsed time is spent waiting for the GIL."""
+        self._check_at = 0.0
+        """The earliest end of the slice, by the monotonic clock, which is much cheaper to read."""
 
     def start(self) -> None:
         """Call it in the thread of the draft."""
         if time.monotonic() - self._queued_at > DRAFT_SECONDS:
             raise TimedOut(DRAFT_SECONDS)
         self._cpu_deadline = time.thread_time() + DRAFT_SECONDS
-        self._slice_ends = time.monotonic() + SLICE_SECONDS
+        self._slice_ends = time.thread_time() + SLICE_SECONDS
 
     def __call__(self) -> None:
-        if time.monotonic() < self._slice_ends:
+        if time.monotonic() < self._check_at:
             return
         if self._is_closed():
             raise Stopped
-        if time.thread_time() > self._cpu_deadline:
+        used = time.thread_time()
+        if used > self._cpu_deadline:
             raise TimedOut(DRAFT_SECONDS)
-        # Each statement of the writer releases the GIL, and would have to win it back from this CPU-bound thread.
-        if self._store.publishing.acquire(timeout=YIELD_SECONDS):
-            self._store.publishing.release()
-        self._slice_ends = time.monotonic() + SLICE_SECONDS
+        if used >= self._slice_ends:
+            # Each statement of the writer releases the GIL, and would have to win it back from this CPU-bound thread.
+            if self._store.publishing.acquire(timeout=YIELD_SECONDS):
+                self._store.publishing.release()
+            self._slice_ends = used + SLICE_SECONDS
+        self._check_at = time.monotonic() + self._slice_ends - used
 
 
 class _DraftPool:
@@ -73,20 +82,20 @@ class _DraftPool:
         self.pending = 0
         self._closed = False
 
-    async def run(self, fn: Callable[[Tx], T]) -> T:
+    async def run(self, fn: Callable[[Tx], T], reads: ReadSet | None = None) -> T:
         pacer = _Pacer(self._store, lambda: self._closed)
         self.pending += 1
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._threads, self._run, pacer, fn)
+            return await asyncio.get_running_loop().run_in_executor(self._threads, self._run, pacer, fn, reads)
         finally:
             self.pending -= 1
 
-    def _run(self, pacer: _Pacer, fn: Callable[[Tx], T]) -> T:
+    def _run(self, pacer: _Pacer, fn: Callable[[Tx], T], reads: ReadSet | None) -> T:
         pacer.start()
 
         def on_draft(attempt: Callable[[Tx], T]) -> T:
             with self._store.read() as snapshot:
-                return attempt(Draft(snapshot, lambda: str(uuid.uuid4()), pacer))
+                return attempt(Draft(snapshot, lambda: str(uuid.uuid4()), pacer, reads))
 
         return _write_resolved(on_draft, fn)
 
@@ -121,15 +130,20 @@ class Threads:
         """Run `fn` in a transaction of the writer. A dry run uses a `Draft` instead, and never involves the writer.
 
         With `rehearse`, `fn` runs on a draft first. A request that is refused there never takes the write lock, and one
-        that passes has its validation cached (see `memo.py`).
+        that passes has its merges and validation cached (see `memo.py`), and its lookups batched (see `read_ahead.py`).
+        `fn` may raise RehearsalOutdated, a limited number of times, to be rehearsed again.
         """
         if dry_run:
             if self._dry_runs.pending >= MAX_DRY_RUNS:  # each holds its documents in memory
                 message = f"{MAX_DRY_RUNS} plans and dry runs are already in progress"
                 raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
             return await self._dry_runs.run(fn)
-        if rehearse:
-            await self._rehearsals.run(fn)
+        reads = ReadSet()
+        rehearsed = partial(_with_read_ahead, fn, reads)
+        while rehearse:
+            await self._rehearsals.run(fn, reads)
+            with suppress(RehearsalOutdated):
+                return await self.run_writing(partial(_write_resolved, self._store.write, rehearsed))
         return await self.run_writing(lambda: _write_resolved(self._store.write, fn))
 
     async def run_writing(self, call: Callable[[], T]) -> T:
@@ -141,6 +155,11 @@ class Threads:
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()
         self._rehearsals.close()
+
+
+def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:
+    tx.read_ahead = ReadAhead(expected)
+    return fn(tx)
 
 
 def _write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:

@@ -27,9 +27,9 @@ class Numbering:
         known = tx.buffer.numbers.get(self._table)
         return int(tx.execute(self._queries[tx.connection.dialect.name]).scalar_one()) if known is None else known
 
-    def take(self, tx: Tx) -> int:
-        """The number of the row that the caller writes next."""
-        number = self.last(tx) + 1
+    def take(self, tx: Tx, count: int = 1) -> int:
+        """The number of the first of `count` rows that the caller writes next."""
+        last = self.last(tx)
         if tx.buffer.deferring:
-            tx.buffer.numbers[self._table] = number
-        return number
+            tx.buffer.numbers[self._table] = last + count
+        return last + 1

@@ -20,7 +20,9 @@ Arguments = Callable[[Values], Sequence[Any]]
 """From named values to the arguments of the driver, in the order of the placeholders."""
 ROWS_AT_ONCE = (32, 8)
 """Few sizes, so that the driver keeps them all prepared. Old versions of SQLite take 999 values in a statement."""
-PLAIN_INSERT = re.compile(r"INSERT INTO \w+ \([^()]*\) VALUES (\([^()]*\))")
+LOOKUPS_PER_QUERY = 32
+INSERT = re.compile(r"(INSERT INTO \w+ \([^()]*\) VALUES )(\([^()]*\))( ON CONFLICT [^?%]*)?")
+"""An insert whose parameters are all in its row."""
 
 
 class Rows:
@@ -63,10 +65,14 @@ class Statement:
     all columns are texts and numbers, which the driver returns as they are.
     """
 
-    __slots__ = ("_forms", "_make", "_reads", "element", "table")
+    __slots__ = ("_forms", "_make", "_reads", "batchable", "element", "single_row", "table")
 
-    def __init__(self, element: ClauseElement) -> None:
+    def __init__(self, element: ClauseElement, *, batchable: bool = False, single_row: bool = True) -> None:
         self.element = element
+        self.batchable = batchable
+        """Whether the query may be read ahead with `run_each`, which does not keep the order of its rows."""
+        self.single_row = single_row
+        """Whether the write changes exactly one row if it is deferred."""
         self.table: str = "" if element.is_select else element.table.name  # type: ignore[attr-defined]
         """The table that the statement writes to; empty for a query."""
         self._forms: dict[str, dict[tuple[str, ...], tuple[str, Arguments]]] = defaultdict(dict)
@@ -85,7 +91,7 @@ class Statement:
         for names, alike in groupby(rows, tuple):
             sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
             left = list(map(arguments, alike))
-            for size, longer in _longer_inserts(sql):
+            for size, longer in _longer_inserts(sql, dialect.name):
                 while len(left) >= size:
                     changed += connection.execute(longer, list(chain(*left[:size]))).rowcount
                     del left[:size]
@@ -111,6 +117,21 @@ class Statement:
             self._make = _row_maker([column[0] for column in cursor.description])
         return Rows(cursor, self._make)
 
+    def run_each(self, connection: Any, dialect: Dialect, lookups: Sequence[dict[str, Any]]) -> list[list[Any]]:
+        """The rows of a query for each of up to LOOKUPS_PER_QUERY values, in a single statement."""
+        if len(lookups) == 1:
+            return [self.run(connection, dialect, lookups[0]).all()]
+        names = tuple(lookups[0])
+        sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
+        padded = [*lookups, *[lookups[0]] * (LOOKUPS_PER_QUERY - len(lookups))]
+        cursor = connection.execute(_union(sql), list(chain.from_iterable(map(arguments, padded))))
+        if self._make is None:
+            self._make = _row_maker([column[0] for column in cursor.description[1:]])
+        results: list[list[Any]] = [[] for _ in padded]
+        for row in cursor.fetchall():
+            results[row[0]].append(self._make(row[1:]))
+        return results[: len(lookups)]
+
     def _form(self, dialect: Dialect, given: tuple[str, ...]) -> tuple[str, Arguments]:
         keys = None if self.element.is_select else list(given)  # type: ignore[attr-defined]
         compiled = self.element.compile(dialect=dialect, column_keys=keys)
@@ -121,16 +142,27 @@ class Statement:
         return form
 
 
-def prepared(element: ClauseElement) -> Statement:
+def prepared(element: ClauseElement, *, batchable: bool = False, single_row: bool = True) -> Statement:
     """Call it once, at import, for a statement that a function runs often."""
-    return Statement(element)
+    return Statement(element, batchable=batchable, single_row=single_row)
 
 
 @cache
-def _longer_inserts(sql: str) -> tuple[tuple[int, str], ...]:
-    """The forms of a plain insert for several rows: `executemany` hands the interpreter over twice for each row."""
-    found = PLAIN_INSERT.fullmatch(sql)
-    return () if found is None else tuple((size, sql + f", {found[1]}" * (size - 1)) for size in ROWS_AT_ONCE)
+def _longer_inserts(sql: str, dialect: str) -> tuple[tuple[int, str], ...]:
+    """The forms of an insert for several rows: `executemany` hands the interpreter over twice for each row.
+
+    PostgreSQL refuses an upsert that affects a row twice, so its upserts stay in the pipeline of `executemany`.
+    """
+    found = INSERT.fullmatch(sql)
+    if found is None or (found[3] and dialect != "sqlite"):
+        return ()
+    return tuple((size, found[1] + ", ".join([found[2]] * size) + (found[3] or "")) for size in ROWS_AT_ONCE)
+
+
+@cache
+def _union(query: str) -> str:
+    """Copies of a query. The first column is the number of the copy that returned the row."""
+    return " UNION ALL ".join(f"SELECT {number}, q.* FROM ({query}) AS q" for number in range(LOOKUPS_PER_QUERY))  # noqa: S608
 
 
 def _arguments(names: tuple[str, ...], given: tuple[str, ...], constants: Values) -> Arguments:

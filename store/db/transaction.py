@@ -13,6 +13,7 @@ from sqlalchemy.sql import Executable
 from rmctl.resources.names import Ref
 from rmctl.store.db.cached_rows import OWNERS
 from rmctl.store.db.kept import Kept
+from rmctl.store.db.read_ahead import Lookup, ReadAhead
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.tables import resources
 from rmctl.store.db.write_buffer import WriteBuffer
@@ -97,6 +98,7 @@ class Tx:
         "new_uuid",
         "notes",
         "now",
+        "read_ahead",
         "scratch",
         "writable",
     )
@@ -124,6 +126,8 @@ class Tx:
         self.new_uuid = new_uuid or _no_uuid
         self.notes: list[object] = []
         self.corrupt_rows: dict[Ref, None] | None = None
+        self.read_ahead: ReadAhead | None = None
+        """Set for a write that was rehearsed. Nested parts do without."""
         self.scratch: dict[Hashable, Any] = {}
         """Values derived from the store. A nested part starts without them, and discards those of its parent."""
 
@@ -147,8 +151,15 @@ class Tx:
 
     def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> Any:
         """Like `execute`, for a query that finds no deferred row unless `defer` has got this key with it."""
+        if self.read_ahead is not None and query.batchable:
+            return self.read_ahead.lookup(query, parameters, key, self._lookup_each)
         self.buffer.flush_for(query, key)
         return query.run(self._driver, self._dialect, parameters)
+
+    def _lookup_each(self, query: Statement, lookups: Sequence[Lookup]) -> list[list[Any]]:
+        for lookup in lookups:
+            self.buffer.flush_for(query, lookup.key)
+        return query.run_each(self._driver, self._dialect, [lookup.parameters for lookup in lookups])
 
     def defer(self, statement: Statement, values: dict[str, Any], *keys: Hashable, certain: bool = True) -> bool:
         """Write one row, together with others if it is `certain` that the statement changes it.
@@ -160,6 +171,8 @@ class Tx:
         if not (certain and self.writable and self.buffer.deferring):
             return bool(self.write(statement, values, owner).rowcount)
         self.buffer.add(statement, values, keys)
+        if self.read_ahead is not None:
+            self.read_ahead.invalidate(statement.table, keys)
         if owner is not None and self.kept is not None:
             self.kept.rows.drop(statement.table, owner)
         return True
@@ -168,6 +181,8 @@ class Tx:
         """Like `execute`. Raises ReadOnly in a snapshot. `owner` names the cached rows that change."""
         if not self.writable:
             raise ReadOnly
+        if self.read_ahead is not None:
+            self.read_ahead.clear()
         if isinstance(statement, Statement):
             self.buffer.flush()
             done = statement.run(self._driver, self._dialect, parameters)
@@ -215,6 +230,8 @@ class Tx:
         """
         kept = self.kept
         self.scratch.clear()
+        if self.read_ahead is not None:
+            self.read_ahead.clear()
         part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, kept=kept)
         mark = (0, 0, 0) if kept is None else kept.mark()
         self._change_part(self.buffer.begin_part)

@@ -12,8 +12,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Protocol
@@ -21,10 +22,13 @@ from typing import Any, Protocol
 from sqlalchemy import Dialect
 
 from rmctl.store.db.statements import Statement, Values
-from rmctl.store.db.tables import resources
+from rmctl.store.db.tables import events, generations, labels, resources
 from rmctl.store.errors import RunAgain
 
-Row = tuple[Statement, Values]
+Row = tuple[Statement, Values, Sequence[Hashable]]
+Run = tuple[Statement, list[Values]]
+INDEPENDENT_OWNERS = frozenset({events.name, generations.name, labels.name})
+"""Tables in which the rows of different resources may be written in any order. A row's first key is its resource."""
 
 
 class Connection(Protocol):
@@ -33,7 +37,7 @@ class Connection(Protocol):
 
 
 class WriteBuffer:
-    """The deferred rows and the savepoints of one connection. Each of its statements must change exactly one row."""
+    """The deferred rows and the savepoints of one connection."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -53,8 +57,8 @@ class WriteBuffer:
         self.numbers.clear()
         self._forget_rows()
 
-    def add(self, statement: Statement, values: Values, keys: Iterable[Hashable]) -> None:
-        self._rows.append((statement, values))
+    def add(self, statement: Statement, values: Values, keys: Sequence[Hashable]) -> None:
+        self._rows.append((statement, values, keys))
         self._keys[statement.table].update(keys)
 
     def flush_for(self, query: Statement, key: Hashable = None) -> None:
@@ -122,13 +126,36 @@ class WriteBuffer:
         tables: defaultdict[str, list[Row]] = defaultdict(list, {resources.name: []})
         for row in rows:
             tables[row[0].table].append(row)
-        for listed in tables.values():
-            for statement, run in groupby(listed, itemgetter(0)):
-                values = [row[1] for row in run]
-                if statement.run_all(self._connection.driver, self._connection.dialect, values) != len(values):
+        for table, listed in tables.items():
+            for statement, values in _merged_runs(listed) if table in INDEPENDENT_OWNERS else _runs(listed):
+                changed = statement.run_all(self._connection.driver, self._connection.dialect, values)
+                if statement.single_row and changed != len(values):
                     raise LookupError(f"{statement.table} differs from the memory of the server")
 
     def _forget_rows(self) -> None:
         self._rows.clear()
         self._keys.clear()
         self._parts.clear()
+
+
+def _runs(rows: Sequence[Row]) -> list[Run]:
+    return [(statement, [row[1] for row in run]) for statement, run in groupby(rows, itemgetter(0))]
+
+
+def _merged_runs(rows: Sequence[Row]) -> list[Run]:
+    """A row joins the first run of its statement in which it overtakes no row of the same resource.
+
+    An insert and a delete for each of many resources thus make two runs, instead of two per resource.
+    """
+    runs: list[Run] = []
+    of_statement: defaultdict[Statement, list[int]] = defaultdict(list)
+    of_owner: dict[Hashable, int] = {}
+    for statement, values, keys in rows:
+        indexes = of_statement[statement]
+        at = bisect_left(indexes, of_owner.get(keys[0], 0))
+        if at == len(indexes):
+            indexes.append(len(runs))
+            runs.append((statement, []))
+        runs[indexes[at]][1].append(values)
+        of_owner[keys[0]] = indexes[at]
+    return runs

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from sqlalchemy import bindparam, delete, func, select, update
+from sqlalchemy import bindparam, delete, exists, func, select, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
@@ -19,10 +19,11 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.origin import Origin
 from rmctl.resources.resource import Resource
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import applied, undo_guards
 from rmctl.store.db.tables import deleted_resources as deleted_table
 from rmctl.store.db.tables import generations as table
+from rmctl.store.db.tables import undo_guards
 from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import managed_fields
 
 KEPT = 10
 """Generations of one resource, with the present one."""
@@ -66,13 +67,8 @@ class Deleted(NamedTuple):
     at: float
 
 
-_owners = (
-    select(func.json_group_object(applied.c.manager, applied.c.document))
-    .where(applied.c.uid == bindparam("u"))
-    .scalar_subquery()
-)
-_insert = prepared(insert(table).on_conflict_do_nothing())
-_put = insert(table).values(applied=_owners)
+_insert = prepared(insert(table).on_conflict_do_nothing(), single_row=False)
+_put = insert(table)
 _close = prepared(
     _put.on_conflict_do_update(
         index_elements=["uid", "generation"],
@@ -83,13 +79,17 @@ _close = prepared(
         },
     )
 )
-_trim = prepared(delete(table).where(table.c.uid == bindparam("b_uid"), table.c.generation <= bindparam("b_oldest")))
+_trim = prepared(
+    delete(table).where(table.c.uid == bindparam("b_uid"), table.c.generation <= bindparam("b_oldest")),
+    single_row=False,
+)
 _of_uid = prepared(select(table).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc()))
-_same_spec = prepared(
-    select(table)
-    .where(table.c.uid == bindparam("u"), table.c.spec == bindparam("s"), table.c.generation < bindparam("g"))
-    .order_by(table.c.generation.desc())
-    .limit(1)
+_later = table.alias()
+_repeated = exists().where(
+    _later.c.uid == table.c.uid, _later.c.spec == table.c.spec, _later.c.generation > table.c.generation
+)
+_undone = prepared(
+    select(table).where(table.c.uid == bindparam("u"), table.c.undone_at.is_not(None), ~_repeated), batchable=True
 )
 _origin = prepared(
     select(table.c.at, table.c.repeats, undo_guards.c.id, undo_guards.c.ended_at)
@@ -122,9 +122,9 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
-    tx.defer(_insert, values, certain=resource.generation == 1)
+    tx.defer(_insert, values, resource.uid)
     if resource.generation > KEPT:
-        tx.write(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT})
+        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT}, resource.uid)
 
 
 def close(tx: Tx, old: AnyResource) -> None:
@@ -134,16 +134,17 @@ def close(tx: Tx, old: AnyResource) -> None:
     """
     if old.ref.kind in WITHOUT_HISTORY:
         return
-    tx.write(
+    tx.defer(
         _close,
         {
             **_row(old),
-            "u": old.uid,
+            "applied": canonical(managed_fields.texts(tx, old.uid)),
             "written_by": "",
             "at": old.created_at if old.generation == 1 else None,
             "ready_at": ready_since(old),
             "problem": problem(old),
         },
+        old.uid,
     )
 
 
@@ -209,6 +210,13 @@ def of(tx: Tx, uid: str) -> tuple[Generation, ...]:
     return tuple(_read(tx.execute(_of_uid, {"u": uid})))
 
 
+def list_undone(tx: Tx, resource: AnyResource) -> tuple[Generation, ...]:
+    """The generations that were undone, and whose spec no later one repeats. Unordered."""
+    if resource.ref.kind in WITHOUT_HISTORY or resource.generation == 1:
+        return ()
+    return tuple(_read(tx.lookup(_undone, {"u": resource.uid}, resource.uid)))
+
+
 def origin(tx: Tx, resource: AnyResource) -> Origin:
     """How the current generation was written. A first generation is neither guarded nor an undo, and needs no read."""
     values = {"u": resource.uid, "g": resource.generation}
@@ -216,15 +224,6 @@ def origin(tx: Tx, resource: AnyResource) -> Origin:
     if row is None:
         return Origin(resource.created_at)
     return Origin(row.at or resource.created_at, row.id is not None and row.ended_at is None, row.repeats)
-
-
-def find_undone(tx: Tx, resource: AnyResource) -> Generation | None:
-    """The newest earlier generation with the spec of the resource, if it was undone."""
-    if resource.ref.kind in WITHOUT_HISTORY:
-        return None
-    values = {"u": resource.uid, "s": _row(resource)["spec"], "g": resource.generation}
-    found = next(_read(tx.execute(_same_spec, values)), None)
-    return found if found is not None and found.undone_at is not None else None
 
 
 def _read(rows: Any) -> Iterator[Generation]:

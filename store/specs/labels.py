@@ -11,15 +11,15 @@ from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import labels as table
 from rmctl.store.db.transaction import Tx
 
-_delete = prepared(delete(table).where(table.c.uid == bindparam("u")))
+_delete = prepared(delete(table).where(table.c.uid == bindparam("u")), single_row=False)
 _insert = prepared(insert(table))
 
 
 def replace(tx: Tx, uid: str, kind: str, labels: Mapping[str, str], before: Mapping[str, str]) -> None:
     if before:
-        tx.write(_delete, {"u": uid})
+        tx.defer(_delete, {"u": uid}, uid)
     for key, value in labels.items():
-        tx.defer(_insert, {"uid": uid, "key": key, "value": value, "kind": kind})
+        tx.defer(_insert, {"uid": uid, "key": key, "value": value, "kind": kind}, uid)
 
 
 def list_name(kind: str, key: str, value: str) -> str:

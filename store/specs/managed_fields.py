@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 
 from sqlalchemy import bindparam, delete, select
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.store.db.read_ahead import ReadSet
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import applied as table
 from rmctl.store.db.transaction import Tx
@@ -16,9 +18,7 @@ WHOLE = "\x01"
 """Prefix of a manager's name in rows with its whole last apply. Names of managers cannot contain it."""
 
 _find = prepared(select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")))
-_all = prepared(
-    select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")).order_by(table.c.manager)
-)
+_all = prepared(select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")), batchable=True)
 _put = insert(table)
 _upsert = prepared(
     _put.on_conflict_do_update(
@@ -37,31 +37,43 @@ def find(tx: Tx, uid: str, manager: str) -> Document | None:
 
 
 def put(tx: Tx, uid: str, manager: str, document: Document) -> None:
-    tx.defer(
-        _upsert, {"uid": uid, "manager": manager, "document": canonical(document), "at": tx.now}, uid, (uid, manager)
-    )
+    put_texts(tx, uid, {manager: canonical(document)})
+
+
+def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
+    """Store documents that are canonical JSON already, by manager."""
+    for manager, text in rows.items():
+        tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now}, uid, (uid, manager))
 
 
 def forget(tx: Tx, uid: str, manager: str) -> None:
     tx.write(_delete, {"u": uid, "m": manager})
 
 
+def texts(tx: Tx, uid: str) -> dict[str, str]:
+    """The rows of `everything`, not yet parsed."""
+    return dict(sorted(tx.lookup(_all, {"u": uid}, uid)))
+
+
+def expect_texts(expected: ReadSet, uid: str) -> None:
+    expected.add(_all, {"u": uid}, uid)
+
+
 def managers(tx: Tx, uid: str) -> dict[str, Document]:
     """The fields that each manager holds, by manager."""
-    rows = tx.lookup(_all, {"u": uid}, uid)
-    return {row.manager: json.loads(row.document) for row in rows if not row.manager.startswith(WHOLE)}
+    return parse_managers(texts(tx, uid))
+
+
+def parse_managers(rows: Mapping[str, str]) -> dict[str, Document]:
+    return {manager: json.loads(text) for manager, text in rows.items() if not manager.startswith(WHOLE)}
+
+
+def parse_last_applied(rows: Mapping[str, str], manager: str) -> Document:
+    """The whole document of a manager's last apply, even if others have changed it since. Empty if it never applied."""
+    document: Document = json.loads(rows.get(WHOLE + manager, "{}"))
+    return document
 
 
 def everything(tx: Tx, uid: str) -> dict[str, Document]:
-    """The documents of all rows: those of `managers`, and with the prefix WHOLE those of `last_applied`."""
-    return {row.manager: json.loads(row.document) for row in tx.execute(_all, {"u": uid})}
-
-
-def last_applied(tx: Tx, uid: str, manager: str) -> Document:
-    """The whole document of a manager's last apply, even if others have changed it since. Empty if it never applied."""
-    return find(tx, uid, WHOLE + manager) or {}
-
-
-def put_last_applied(tx: Tx, uid: str, manager: str, document: Document) -> None:
-    if last_applied(tx, uid, manager) != document:
-        put(tx, uid, WHOLE + manager, document)
+    """The documents of all rows: those of `managers`, and with the prefix WHOLE each manager's last apply."""
+    return {manager: json.loads(text) for manager, text in texts(tx, uid).items()}

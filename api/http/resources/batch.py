@@ -21,7 +21,7 @@ from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
 from rmctl.api.http.resources.endpoints import ROOT, write_options
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.server_pause import pause_warnings
-from rmctl.api.http.services import Services
+from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
@@ -31,8 +31,11 @@ from rmctl.resources.model import spelled
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
 from rmctl.resources.wire import to_wire
+from rmctl.store import resource_rows
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
+from rmctl.store.replay import Replay
+from rmctl.store.specs.generations import OPERATIONS
 
 T = TypeVar("T")
 MAX_DOCUMENTS = 5000
@@ -62,6 +65,7 @@ class BatchRoutes:
         caller = messages.caller(request)
         if asks and not options.dry_run:
             raise bad_request("admission: requires dryRun; `POST /apis/rmctl/v1/plan` never stores anything")
+        replay = new_replay() if rehearse and not options.dry_run else None
 
         # This function does not run here. `Threads.write` hands it to a worker thread, where the writer of the store
         # calls it inside of a transaction, which it may share with the writes of other requests.
@@ -71,9 +75,7 @@ class BatchRoutes:
         # change nothing but the store. An exception rolls back everything that it wrote, and becomes the response.
         def apply_and_audit(tx: Tx) -> tuple[list[writes.Written], Foresight | None, tuple[str, ...], list[str]]:
             fleet = copy_fleet(tx, self._services) if asks else None
-            written = apply(tx, submissions, options, self._services.criteria)
-            for result in written:
-                audit.record_write(tx, caller, result.resource, result.outcome, spec_moved=result.spec_moved)
+            written = apply(tx, submissions, options, self._services.criteria, audited=caller, replay=replay)
             changed = [(result.resource, result.outcome == "configured" and result.spec_moved) for result in written]
             return (
                 written,
@@ -87,6 +89,10 @@ class BatchRoutes:
         )
         respond = partial(_response, written, seen, pause, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
+
+
+def new_replay() -> Replay[writes.Written]:
+    return Replay(lambda written, resource: resource_rows.changed(written, resource=resource))
 
 
 def _response(
@@ -169,18 +175,38 @@ def read_submissions(documents: Sequence[object], project: str | None = None) ->
 
 
 def apply(
-    tx: Tx, submissions: Sequence[Submission], options: WriteOptions, criteria: Sequence[str] = ()
+    tx: Tx,
+    submissions: Sequence[Submission],
+    options: WriteOptions,
+    criteria: Sequence[str] = (),
+    *,
+    audited: Caller | None = None,
+    replay: Replay[writes.Written] | None = None,
 ) -> list[writes.Written]:
     """Apply all documents or none; results have the order of the documents.
+
+    The audit log attributes the writes to `audited`. `replay` carries them from the rehearsal to the real write.
 
     Raises one problem with the errors of all documents. Raises Unresolved, with one callback for all of them, if the
     definition files of custom kinds must be asked first.
     """
     lookups = References(tx, {submission.ref: submission.spec for submission in submissions}, criteria=criteria)
-    return write_all(
-        (submission.ref, partial(writes.apply, tx, submission, options, lookups, yielding=True))
-        for submission in submissions
-    )
+
+    def write(submission: Submission) -> writes.Written:
+        written = writes.apply(tx, submission, options, lookups, yielding=True)
+        if audited is not None:
+            audit.record_write(tx, audited, written.resource, written.outcome, spec_moved=written.spec_moved)
+        return written
+
+    def write_or_replay(submission: Submission) -> writes.Written:
+        ref = submission.ref
+        if replay is None or ref.kind in OPERATIONS:  # their deadlines count from the time of the write
+            return write(submission)
+        return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
+
+    if replay is not None:
+        replay.begin(tx, [submission.ref for submission in submissions])
+    return write_all((submission.ref, partial(write_or_replay, submission)) for submission in submissions)
 
 
 def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:

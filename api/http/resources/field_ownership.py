@@ -85,21 +85,11 @@ def _value_at(document: Mapping[str, Any], path: merge.Path) -> Any:
     return value
 
 
-def store_apply(
-    tx: Tx, uid: str, manager: str, desired: Document, owners: Mapping[str, Document], taken: Iterable[merge.Path]
-) -> None:
+def after_apply(owners: Owners, manager: str, desired: Document, taken: Iterable[merge.Path] = ()) -> Owners:
     """The manager owns the fields that it applied; other managers lose the fields that it has `taken`."""
-    mine = merge.select_paths(desired, merge.leaves(desired))
-    if owners.get(manager) != mine:
-        managed_fields.put(tx, uid, manager, mine)
-    _take_away(tx, uid, {name: fields for name, fields in owners.items() if name != manager}, tuple(taken))
-
-
-def store_owners(tx: Tx, uid: str, stored: Owners, owners: Owners) -> None:
-    """Store the managers whose fields differ from those in `stored`."""
-    for name, fields in owners.items():
-        if stored.get(name) != fields:
-            managed_fields.put(tx, uid, name, fields)
+    paths = tuple(taken)
+    others = {name: merge.without_paths(fields, paths) for name, fields in owners.items() if name != manager}
+    return {**others, manager: merge.select_paths(desired, merge.leaves(desired))}
 
 
 def store_update(tx: Tx, uid: str, manager: str, old: Document, new: Document, owners: Mapping[str, Document]) -> None:

@@ -55,6 +55,8 @@ def check_preconditions(live: Stored | None, submission: Submission) -> None:
 
 def ignored_fields(live: Stored | None, submission: Submission) -> list[str]:
     """A warning for each field that only the server sets, if the client sent another value."""
+    if not submission.sent:
+        return []
     current: Document = to_wire(live) if live is not None else {"metadata": {}}
     warnings = []
     for key, value in submission.sent.items():

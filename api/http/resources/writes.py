@@ -89,6 +89,16 @@ class _Checked(NamedTuple):
     warnings: Sequence[str] = ()
 
 
+class _Merged(NamedTuple):
+    """The fields of a resource after an apply, and the rows of `managed_fields` that change."""
+
+    fields: Document
+    owners: Mapping[str, str]
+    kept: tuple[field_ownership.KeptField, ...] = ()
+    moved: bool = True
+    """Whether the spec changes."""
+
+
 Write = Callable[[Tx], Written]
 
 
@@ -105,7 +115,8 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     ]
     desired = merge.without_nulls(submission.owned_fields)
     written, more = _store(tx, submission.ref, None, desired, options, lookups)
-    field_ownership.store_apply(tx, written.uid, options.manager, field_ownership.owned_fields(written), {}, ())
+    owners = field_ownership.after_apply({}, options.manager, field_ownership.owned_fields(written))
+    managed_fields.put(tx, written.uid, options.manager, owners[options.manager])
     return Written(written, "created", (*warnings, *more, *_warn_of_pause(tx, written)))
 
 
@@ -135,38 +146,64 @@ def apply(
         raise rules.job_write_problem(None, ref, {}, {}) or forbidden(ref, "cannot be applied")
     rules.check_preconditions(live, submission)
     warnings = rules.ignored_fields(live, submission)
-    desired = merge.without_nulls(submission.owned_fields)
+    rows = {} if live is None else managed_fields.texts(tx, live.uid)
+    inputs = None if live is None else (live.uid, live.generation, live.labels, live.annotations, rows)
+    merged = options.memo.recall(
+        ("merge", ref), inputs, lookups, lambda _: _merge(submission, live, rows, options, yielding=yielding)
+    )
+    undone = () if live is None else generations.list_undone(tx, live)
+    written, more = _store(tx, ref, live, merged.fields, options, lookups, moved=merged.moved)
+    managed_fields.put_texts(tx, written.uid, merged.owners)
+    warnings += [*more, *_warn_of_pause(tx, written)]
+    if live is None:
+        return Written(written, "created", tuple(warnings))
+    if written.generation != live.generation:
+        warnings += _warn_of_undone(tx, undone, written)
+    result = _result(tx, live, written, warnings, options, lookups)
+    return replace_with(result, kept=merged.kept) if merged.kept else result
+
+
+def is_still_admitted(ref: Ref, options: WriteOptions, lookups: References) -> bool:
+    """Whether everything that the validation of a rehearsed write has looked up is unchanged."""
+    return options.memo.holds(("spec", ref), lookups)
+
+
+def _merge(
+    submission: Submission, live: Stored | None, rows: Mapping[str, str], options: WriteOptions, *, yielding: bool
+) -> _Merged:
+    """The pure part of `apply`. `rows` are the resource's rows of `managed_fields`. Raises a problem."""
+    manager, desired = options.manager, merge.without_nulls(submission.owned_fields)
     errors = rules.system_label_errors(live, desired["labels"])
     if errors:
-        raise invalid(errors, ref)
+        raise invalid(errors, submission.ref)
     desired["labels"] = {key: value for key, value in desired["labels"].items() if not key.startswith(SYSTEM)}
+
+    def changed_rows(owners: field_ownership.Owners) -> dict[str, str]:
+        documents = {**owners, managed_fields.WHOLE + manager: desired}
+        texts = {name: canonical_json.canonical(document) for name, document in documents.items()}
+        return {name: text for name, text in texts.items() if rows.get(name) != text}
+
     if live is None:
-        written, more = _store(tx, ref, None, desired, options, lookups)
-        field_ownership.store_apply(tx, written.uid, options.manager, desired, {}, ())
-        managed_fields.put_last_applied(tx, written.uid, options.manager, desired)
-        return Written(written, "created", (*warnings, *more, *_warn_of_pause(tx, written)))
-    stored_owners = managed_fields.managers(tx, live.uid)
-    owners = field_ownership.migrate_client_side_apply(live, stored_owners, options.manager)
-    others = {name: fields for name, fields in owners.items() if name != options.manager}
+        return _Merged(desired, changed_rows(field_ownership.after_apply({}, manager, desired)))
+    owners = field_ownership.migrate_client_side_apply(live, managed_fields.parse_managers(rows), manager)
+    others = {name: fields for name, fields in owners.items() if name != manager}
     current = field_ownership.owned_fields(live)
     conflicts = merge.conflicts(current, desired, others)
     left, taken, refused = field_ownership.sort_conflicts(
-        conflicts, managed_fields.last_applied(tx, live.uid, options.manager), desired
+        conflicts, managed_fields.parse_last_applied(rows, manager), desired
     )
     if not yielding or options.force:
         left, taken, refused = (), conflicts, () if options.force else conflicts
     if refused:
-        raise _ownership_conflict(ref, refused)
+        raise _ownership_conflict(submission.ref, refused)
     mine = merge.without_paths(desired, [conflict.path for conflict in left])
-    merged = merge.three_way(current, owners.get(options.manager, {}), mine, others)
-    merged = field_ownership.update_last_applied(live, options.manager, desired, merged)
-    written, more = _store(tx, ref, live, merged, options, lookups)
-    field_ownership.store_owners(tx, live.uid, stored_owners, owners)
-    field_ownership.store_apply(tx, live.uid, options.manager, mine, owners, [conflict.path for conflict in taken])
-    managed_fields.put_last_applied(tx, live.uid, options.manager, desired)
-    more += _warn_of_pause(tx, written) + _warn_of_undone(tx, live, written)
-    result = _result(tx, live, written, [*warnings, *more], options, lookups)
-    return replace_with(result, kept=field_ownership.kept_fields(left, desired, current))
+    merged = merge.three_way(current, owners.get(manager, {}), mine, others)
+    return _Merged(
+        field_ownership.update_last_applied(live, manager, desired, merged),
+        changed_rows(field_ownership.after_apply(owners, manager, mine, [conflict.path for conflict in taken])),
+        field_ownership.kept_fields(left, desired, current),
+        not merge.same(live.document, merged.get("spec") or {}),
+    )
 
 
 def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: References) -> Written:
@@ -252,13 +289,16 @@ def _store(
     options: WriteOptions,
     lookups: References,
     generation: int = 1,
+    *,
+    moved: bool | None = None,
 ) -> tuple[Stored, list[str]]:
     """The resource after the write, and warnings. `generation` is that of a new one.
 
-    Raises one problem with all errors.
+    `moved` says whether the spec changes, if the caller knows. Raises one problem with all errors.
     """
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
-    moved = live is None or not merge.same(live.document, spec)
+    if moved is None:
+        moved = live is None or not merge.same(live.document, spec)
     if live is not None and live.deletion_timestamp is not None and not (moved and ref.kind == "bundle"):
         raise deletions.still_deleting(tx, live, options.caller)
     checked = _Checked(spec)
@@ -289,7 +329,9 @@ def _store(
         return made, warnings
     if live.deletion_timestamp is not None:
         live = resources.cancel_deletion(tx, live, spec)
-    return resources.replace(tx, live, document=spec, labels=labels, annotations=annotations), warnings
+    document = spec if moved else None
+    stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
+    return stored, warnings
 
 
 def _check_spec(ref: Ref, live: Stored | None, spec: Document, options: WriteOptions, lookups: Lookups) -> _Checked:
@@ -364,13 +406,14 @@ def _warn_of_pause(tx: Tx, written: Stored) -> list[str]:
     return [f"{shown(*written.ref[:2])} {pause}"] if pause else []
 
 
-def _warn_of_undone(tx: Tx, live: Stored, written: Stored) -> list[str]:
+def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: Stored) -> list[str]:
     """People may not know that somebody has undone the spec that they apply."""
-    undone = generations.find_undone(tx, written) if written.generation != live.generation else None
-    if undone is None or undone.undone_at is None:
-        return []
-    age = format_age(tx.now - undone.undone_at)
-    return [f"this is generation {undone.number} again, which {undone.undone_by} undid {age} ago"]
+    return [
+        f"this is generation {earlier.number} again, which {earlier.undone_by} undid"
+        f" {format_age(tx.now - earlier.undone_at)} ago"
+        for earlier in undone
+        if earlier.undone_at is not None and merge.same(earlier.document, written.document)
+    ]
 
 
 def _warn_of_stopped_jobs(tx: Tx, written: Stored) -> list[str]:

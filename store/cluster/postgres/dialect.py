@@ -31,9 +31,6 @@ class Statements(PGCompiler_psycopg):
     def visit_max_func(self, call: Any, **options: Any) -> str:
         return ("greatest" if len(call.clauses) > 1 else "max") + self.function_argspec(call, **options)
 
-    def visit_json_group_object_func(self, call: Any, **options: Any) -> str:
-        return f"coalesce(json_object_agg{self.function_argspec(call, **options)}::text, '{{}}')"
-
     def visit_json_extract_func(self, call: Any, **options: Any) -> str:
         """The value as text. PostgreSQL refuses a document that has an escaped null character anywhere."""
         document, path = call.clauses

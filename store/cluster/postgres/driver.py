@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from time import monotonic  # noqa: TID251 (a socket timeout runs on real time)
 from typing import Any, TypeVar
 
@@ -19,6 +20,8 @@ T = TypeVar("T")
 LOCK = int.from_bytes(b"rmctl", "big")
 """The advisory lock that every write transaction holds."""
 CANCEL_SECONDS = 1.0
+MAX_CACHED_PARAMETERS = 50
+"""psycopg parses a query with more parameters again each time it runs."""
 NO_RESPONSE = "no response within {seconds:g} s"
 SESSION = """
 SET jit = off; SET enable_seqscan = off; SET standard_conforming_strings = on; SET client_encoding = 'UTF8';
@@ -117,6 +120,11 @@ class Driver(psycopg.Connection[Any]):
             else:
                 return
 
+    def execute(self, query: Any, params: Any = None, **options: Any) -> psycopg.Cursor[Any]:
+        if isinstance(params, list) and len(params) > MAX_CACHED_PARAMETERS:
+            return psycopg.RawCursor(self).execute(_numbered(query, len(params)), params, **options)
+        return super().execute(query, params, **options)
+
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> psycopg.Cursor[Any]:
         listed = list(rows)
         if len(listed) == 1:  # a pipeline would cost more than it saves
@@ -128,6 +136,12 @@ class Driver(psycopg.Connection[Any]):
     def value(self, query: str) -> Any:
         """The first column of the first row. The query is not prepared, so it also works through any pooler."""
         return self.execute(query, prepare=False).fetchall()[0][0]
+
+
+@lru_cache(maxsize=256)
+def _numbered(query: str, parameters: int) -> bytes:
+    """The query with the placeholders of PostgreSQL, `$1` and so on, instead of `%s`."""
+    return (query % tuple(f"${number + 1}" for number in range(parameters))).encode()
 
 
 class TextDumper(Dumper):

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from rmctl.api.http import threads
 from rmctl.api.http.memo import Memo
+from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
 from rmctl.controllers import admission
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources, template_users
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, has_new_spec
-from rmctl.store.resource_rows import resource_of
+from rmctl.store.resource_rows import verified
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.http_serving import API, Served, a_document, serving
 from tests.support.stores import bypass_writer
@@ -76,16 +79,48 @@ def test_writes_proceed_while_a_plan_is_running():
 
 
 def test_a_large_apply_expands_no_bundle_in_the_writer(served, monkeypatch):
-    threads: list[str] = []
+    names: list[str] = []
 
     def expand(*arguments: Any, real: Any = admission.expand) -> Any:
-        threads.append(threading.current_thread().name.partition("_")[0])
+        names.append(threading.current_thread().name.partition("_")[0])
         return real(*arguments)
 
     monkeypatch.setattr(admission, "expand", expand)
     for command in ("first", "second"):
         assert served.apply(*bundles("large", 3, count=32, command=[command])).is_success
-    assert set(threads) == {"http-rehearse"}
+    assert set(names) == {"http-rehearse"}
+
+
+def test_a_large_apply_is_rehearsed_again_if_its_resources_change_meanwhile(served, monkeypatch):
+    served.apply(*bundles("busy", 40))
+    names: list[str] = []
+
+    def apply(*arguments: Any, real: Any = writes.apply, **options: Any) -> Any:
+        if not names:
+            served.store.write(lambda tx: resources.replace(tx, resources.get(tx, touched), annotations={"a": "1"}))
+        names.append(threading.current_thread().name.partition("_")[0])
+        return real(*arguments, **options)
+
+    touched = Ref("bundle", "busy-7", "default")
+    monkeypatch.setattr("rmctl.store.replay.MAX_OUTDATED", 0)
+    monkeypatch.setattr(writes, "apply", apply)
+    items = served.apply(*bundles("busy", 40, command=["other"])).json()["items"]
+    assert names == ["http-rehearse"] * (40 + 1)
+    assert items[7]["object"] == served.get("bundles/busy-7")
+    assert (items[7]["outcome"], items[7]["object"]["metadata"]["annotations"]) == ("configured", {"a": "1"})
+
+
+def test_a_draft_gives_way_to_the_writer_only_after_a_slice_of_cpu_time(monkeypatch):
+    """Each statement takes 1 ms of CPU time, and waits 100 ms for the GIL."""
+    statement, waits = 0, []
+    clocks = SimpleNamespace(monotonic=lambda: statement / 10, thread_time=lambda: statement / 1000)
+    monkeypatch.setattr(threads, "time", clocks)
+    lock = SimpleNamespace(acquire=lambda timeout: waits.append(timeout))
+    pacer = threads._Pacer(SimpleNamespace(publishing=lock), lambda: False)
+    pacer.start()
+    while (statement := statement + 1) < 130:
+        pacer()
+    assert waits == [threads.YIELD_SECONDS] * 2
 
 
 def test_a_large_apply_with_an_error_never_takes_the_write_lock(served):
@@ -148,7 +183,7 @@ def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
         served.apply(*templates("true"), *bundles("user", 10, template="t-7"), *bundles("other", 10))
         served.store.write(lambda tx: [queue.remove(tx, bundle.ref) for bundle in resources.list_all(tx, "bundle")])
         rows = []
-        monkeypatch.setattr(template_users, "resource_of", lambda row: rows.append(row) or resource_of(row))
+        monkeypatch.setattr(template_users, "verified", lambda row: rows.append(row) or verified(row))
         assert served.apply(*templates("false")).status_code == 200
         with served.store.read() as tx:
             woken = {row.name for row in queue.list_all(tx) if row.kind == "bundle"}

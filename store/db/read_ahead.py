@@ -1,0 +1,91 @@
+"""Answers the lookups of a large write in bulk, because its rehearsal has shown which ones it will make."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from rmctl.resources.resource import Resource
+from rmctl.store.db.statements import LOOKUPS_PER_QUERY, Statement
+
+Values = tuple[Any, ...]
+
+
+class Lookup(NamedTuple):
+    """The arguments of `Tx.lookup`. The `values` of its parameters identify it among those of its query."""
+
+    parameters: dict[str, Any]
+    values: Values
+    key: Hashable
+
+
+Fetch = Callable[[Statement, Sequence[Lookup]], Sequence[Iterable[Any]]]
+
+
+class ReadSet:
+    """The lookups that a transaction is expected to make, in order. It is only a hint, and holds no results."""
+
+    def __init__(self) -> None:
+        self.lookups: defaultdict[Statement, list[Lookup]] = defaultdict(list)
+        self.positions: defaultdict[Statement, dict[Values, int]] = defaultdict(dict)
+        self.resources: dict[str, Resource[Any, Any]] = {}
+        """By uid. Their specs and statuses need no parsing if the stored text is still the same."""
+
+    def add(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> None:
+        lookups, values = self.lookups[query], tuple(parameters.values())
+        if self.positions[query].setdefault(values, len(lookups)) == len(lookups):
+            lookups.append(Lookup(parameters, values, key))
+
+
+class FetchedRows(list[Any]):
+    """A complete result, with the methods of `Rows` that lookups use."""
+
+    __slots__ = ()
+
+    def first(self) -> Any:
+        return self[0] if self else None
+
+
+class ReadAhead:
+    """A lookup that misses also fetches those that are expected to follow it, each of them at most once.
+
+    A result is valid until the transaction defers a row with its key, or writes anything directly.
+    """
+
+    def __init__(self, expected: ReadSet) -> None:
+        self.resources = expected.resources
+        self._expected = expected
+        self._fetched: set[tuple[Statement, int]] = set()
+        """The batches that have been fetched, by query and number."""
+        self._results: defaultdict[Statement, dict[Hashable, tuple[Values, FetchedRows]]] = defaultdict(dict)
+        """By query and key."""
+        self._readers: defaultdict[str, set[Statement]] = defaultdict(set)
+        """By table, the queries that read it."""
+
+    def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable, fetch: Fetch) -> FetchedRows:
+        values, results = tuple(parameters.values()), self._results[query]
+        known = results.get(key)
+        if known is not None and known[0] == values:
+            return known[1]
+        position = self._expected.positions[query].get(values, -1)
+        number = position // LOOKUPS_PER_QUERY
+        if position >= 0 and (query, number) not in self._fetched:
+            self._fetched.add((query, number))
+            batch = self._expected.lookups[query][position : (number + 1) * LOOKUPS_PER_QUERY]
+        else:
+            batch = [Lookup(parameters, values, key)]
+        for table in query.reads():
+            self._readers[table].add(query)
+        fetched = list(map(FetchedRows, fetch(query, batch)))
+        results.update((lookup.key, (lookup.values, rows)) for lookup, rows in zip(batch, fetched, strict=True))
+        return fetched[0]
+
+    def invalidate(self, table: str, keys: Iterable[Hashable]) -> None:
+        for query in self._readers.get(table, ()):
+            results = self._results[query]
+            for key in keys:
+                results.pop(key, None)
+
+    def clear(self) -> None:
+        self._results.clear()

@@ -1,0 +1,172 @@
+"""Stores the rows that a rehearsal has prepared for a resource, if nobody has touched the resource since.
+
+The rows keep the timestamps of the rehearsal. Only their revisions and event ids are assigned in the writer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from rmctl.resources.names import Ref
+from rmctl.store import changes, events, resources
+from rmctl.store.db import tables
+from rmctl.store.db.statements import Statement
+from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import Draft, Journal
+from rmctl.store.errors import Corrupt, RehearsalOutdated
+from rmctl.store.notifications import EventRecorded, KeyDue, ResourceWritten, RevisionAdded
+from rmctl.store.resource_rows import AnyResource, changed
+from rmctl.store.specs import managed_fields
+
+T = TypeVar("T")
+REVISION_COLUMNS = {
+    tables.resources.name: "resource_version",
+    tables.changes.name: "revision",
+    tables.events.name: "revision",
+    tables.labels.name: "",
+    tables.applied.name: "",
+    tables.generations.name: "",
+}
+"""The tables whose rows can be replayed. Each change to them adds a revision for its resource, except in `applied`."""
+MAX_OUTDATED = 500
+"""If more resources than this were touched since the rehearsal, they are rehearsed again, not written in the writer."""
+MAX_REHEARSALS = 5
+NOTES = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
+
+
+class _Row(NamedTuple):
+    statement: Statement
+    values: dict[str, Any]
+    keys: Sequence[Hashable]
+    revision_column: str
+
+
+class _Recording(NamedTuple, Generic[T]):
+    """`revisions` and `event_ids` are the numbers that the draft used. `uid` and `owners` are None for a creation."""
+
+    result: T
+    uid: str | None
+    owners: dict[str, str] | None
+    rows: list[_Row]
+    written: ResourceWritten | None
+    events: list[EventRecorded]
+    revisions: range
+    event_ids: range
+
+
+class Replay(Generic[T]):
+    """The writes of one request, at most one per resource. They are recorded on a draft, and replayed in the writer."""
+
+    def __init__(self, with_resource: Callable[[T, AnyResource], T]) -> None:
+        """`with_resource` puts the stored resource into the result of a write, in place of the drafted one."""
+        self._with_resource = with_resource
+        self._recordings: dict[Ref, _Recording[T]] = {}
+        self._snapshot = 0
+        self._rehearsals = 0
+        self._touched: set[Ref | str] | None = None
+
+    def begin(self, tx: Tx, refs: Sequence[Ref]) -> None:
+        """Call it before the first write of each attempt. Raises RehearsalOutdated."""
+        is_usable = bool(self._recordings) and tx.buffer.deferring
+        self._touched = changes.touched_since(tx, self._snapshot) if is_usable else None
+        if isinstance(tx, Draft):
+            self._recordings = {ref: kept for ref, kept in self._recordings.items() if not self._is_touched(ref, kept)}
+            self._snapshot = changes.head(tx)
+            self._rehearsals += 1
+            _expect_reads(tx, [ref for ref in refs if ref not in self._recordings])
+        elif is_usable:
+            outdated = sum(self._is_touched(ref, recording) for ref, recording in self._recordings.items())
+            if outdated > MAX_OUTDATED and self._rehearsals < MAX_REHEARSALS:
+                raise RehearsalOutdated
+
+    def run(self, tx: Tx, ref: Ref, write: Callable[[], T], is_current: Callable[[], bool]) -> T:
+        """Call `write`, or replay it. `is_current` checks whatever it has read about other resources."""
+        recording = self._recordings.get(ref)
+        if isinstance(tx, Draft):
+            if recording is None:
+                return self._record(tx, ref, write)
+            if recording.written is not None:
+                tx.kept.write(recording.written.resource)
+            return recording.result
+        if (
+            recording is None
+            or self._is_touched(ref, recording)
+            or not _has_same_owners(tx, recording)
+            or not is_current()
+        ):
+            return write()
+        stored = _replay(tx, recording)
+        return recording.result if stored is None else self._with_resource(recording.result, stored)
+
+    def _record(self, draft: Draft, ref: Ref, write: Callable[[], T]) -> T:
+        revision, event_id = changes.REVISIONS.last(draft), events.IDS.last(draft)
+        live = resources.find(draft, ref)
+        with draft.journaling() as journal:
+            result = write()
+        written = [note for note in journal.notes if isinstance(note, ResourceWritten)]
+        if len(written) <= 1 and _is_replayable(journal):
+            self._recordings[ref] = _Recording(
+                result,
+                None if live is None else live.uid,
+                None if live is None else managed_fields.texts(draft, live.uid),
+                [
+                    _Row(*row, REVISION_COLUMNS[row[0].table])
+                    for row in journal.rows
+                    if row[0].table != tables.queue.name
+                ],
+                written[0] if written else None,
+                [note for note in journal.notes if isinstance(note, EventRecorded)],
+                range(revision + 1, changes.REVISIONS.last(draft) + 1),
+                range(event_id + 1, events.IDS.last(draft) + 1),
+            )
+        return result
+
+    def _is_touched(self, ref: Ref, recording: _Recording[T]) -> bool:
+        return self._touched is None or ref in self._touched or recording.uid in self._touched
+
+
+def _expect_reads(draft: Draft, refs: Sequence[Ref]) -> None:
+    """Batch the reads of the rehearsal: after each statement, it has to win the GIL back from a busy writer."""
+    for ref in refs:
+        resources.expect_find(draft.read_set, ref)
+    for ref in refs:
+        with suppress(Corrupt):  # the write reports it
+            if (live := resources.find(draft, ref)) is not None:
+                managed_fields.expect_texts(draft.read_set, live.uid)
+
+
+def _has_same_owners(tx: Tx, recording: _Recording[T]) -> bool:
+    return recording.uid is None or managed_fields.texts(tx, recording.uid) == recording.owners
+
+
+def _is_replayable(journal: Journal) -> bool:
+    """The queue is an exception: `resources.adopt` wakes the keys again, since they depend on the current state."""
+    return (
+        journal.is_complete
+        and all(row[0].table in REVISION_COLUMNS or row[0].table == tables.queue.name for row in journal.rows)
+        and all(isinstance(note, NOTES) for note in journal.notes)
+    )
+
+
+def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
+    """Returns the resource, if it has changed."""
+    revisions, event_ids = recording.revisions, recording.event_ids
+    shift = changes.REVISIONS.take(tx, len(revisions)) - revisions.start
+    id_shift = events.IDS.take(tx, len(event_ids)) - event_ids.start
+    for statement, values, keys, column in recording.rows:
+        row = values
+        if column in values:
+            row = {**values, column: values[column] + shift}
+            if "id" in values:
+                row["id"] += id_shift
+        tx.defer(statement, row, *keys)
+    tx.notes += [RevisionAdded(revision + shift) for revision in revisions]
+    tx.notes += recording.events
+    if recording.written is None:
+        return None
+    drafted = recording.written.resource
+    stored = changed(drafted, resource_version=drafted.resource_version + shift)
+    resources.adopt(tx, stored, recording.written.before)
+    return stored
