@@ -17,12 +17,14 @@ from contextlib import closing
 from functools import partial
 from random import Random
 
-from tests.support.postgres import Postgres, end_connections
+from tests.support.postgres import Postgres, end_connections, query
 from tests.support.servers import Servers, Watch, some_servers
 from tests.support.waiting import until
 
 JOBS_A_NODE = 10
 HUNG_SECONDS = 60
+NODE_OF_NEW_JOB = "SELECT status::json->>'node' FROM resources WHERE kind = 'job' AND starts_with(name, 'meanwhile.')"
+ENDED_STALLED = "ended the connection of a stalled server"
 FAULTS = ("kill -9", "ended connections", "hung server", "database crash")
 
 
@@ -36,7 +38,8 @@ def lose_two_servers(servers: Servers, random: Random) -> str:
         until(done)
         return time.monotonic() - began
 
-    print(f"nodes by server: {dict(Counter(servers.nodes().values()))}", flush=True)
+    before = servers.nodes()
+    print(f"nodes by server: {dict(Counter(before.values()))}", flush=True)
     began = time.monotonic()
     servers.kill("a")
     servers.hang("b")
@@ -45,6 +48,9 @@ def lose_two_servers(servers: Servers, random: Random) -> str:
         bundle = apply(servers, "meanwhile", random)
         runs = seconds_until(lambda: bundle in servers.running_bundles())
     print(f"a killed, b hung: agents back after {back.result():.1f} s, a new job runs after {runs:.1f} s", flush=True)
+    ((node,),) = query(servers.url, NODE_OF_NEW_JOB)
+    held_lock = ENDED_STALLED in (servers.fleets["c"].folder / "server.log").read_text()
+    print(f"b held the write lock: {held_lock}; the new job's node was on server {before[node]}", flush=True)
     time.sleep(max(began + HUNG_SECONDS - time.monotonic(), 0))
     servers.wake("b")
     servers.start("a")
