@@ -42,7 +42,7 @@ def seen(world: World, strategy: str, *, late: bool = False, abort: str = "") ->
         target = "offers"
     if target == "none" and world.ordered:
         target = "ordered"
-    return Seen(world.heard_source == "over", target, "pause" in world.done, late, abort)
+    return Seen(world.heard_source == "over", target, "pause" in world.done, late=late, abort=abort)
 
 
 def agents(world: World) -> Iterator[World]:

@@ -1,4 +1,6 @@
-"""The features that the profile `mixed` combines. To add one, write a function and register it.
+"""The features that the profile `mixed` combines.
+
+To add one, write a function and register it.
 
 A *trait* changes what is deployed, and every seed draws each trait with its own probability. An *action* is something
 that happens to the deployment; every seed draws a few of those that its traits allow.

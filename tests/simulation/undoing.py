@@ -1,4 +1,4 @@
-"""Runs the server's undo on the virtual clock. The real `UndoWatcher` is an asyncio task around the same functions."""
+"""Runs the server's undo on the virtual clock, with the same functions as the asyncio task `UndoWatcher`."""
 
 from __future__ import annotations
 

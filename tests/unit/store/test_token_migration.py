@@ -27,6 +27,9 @@ def upgrade_again(store: Store) -> None:
         for column in ("projects", "parent"):
             connection.exec_driver_sql(f"ALTER TABLE credentials DROP COLUMN {column}")
         connection.exec_driver_sql("ALTER TABLE instances DROP COLUMN cause")
+        for column in ("guard", "images"):
+            connection.exec_driver_sql(f"ALTER TABLE generations DROP COLUMN {column}")
+        connection.exec_driver_sql("DROP TABLE undo_guards")
         migration.upgrade()
 
 
