@@ -194,7 +194,9 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
         case "RunningToCompletion":
             return f"{name} is running to completion; `rmctl stop {name} --now` ends it"
         case "Busy":
-            return f"{name} is {ACTIVITY[cause if permit is None else permit.cause]}, and has to be ready again first"
+            activity = cause if permit is None else permit.cause
+            end = "exit" if activity in ("stop", "deletion") else "be ready again"
+            return f"{name} is {ACTIVITY[activity]}, and has to {end} first"
         case "LastReady":
             way_out = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
             return f"it is the last ready job, and {name} is not ready; {way_out} does not wait"

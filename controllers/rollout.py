@@ -89,6 +89,8 @@ class Batch:
     waiting_for: Member | None = None
     """The first job that is not ready, or else the first that has not passed."""
     next_check: float | None = None
+    canaries: tuple[str, ...] = ()
+    """During a pause, the labels of the jobs that have the version."""
 
 
 def next_batch(
@@ -189,13 +191,19 @@ class _Rollout:
         states = {member.state for member in watched}
         if "lastReady" in states:
             return True
-        return self.canaries_left(group, watched) != 0 and (self.policy.all_at_once or "unready" not in states)
+        in_doubt = "unready" in states or self.is_on_trial(group, watched)
+        return self.canaries_left(group, watched) != 0 and (self.policy.all_at_once or not in_doubt)
+
+    def is_on_trial(self, group: str, watched: Sequence[Member]) -> bool:
+        """Whether the group's first batch has been released, and has yet to stay ready for `minReadySeconds`."""
+        has_begun = self.policy.min_ready_seconds > 0 and self.changed_count(group, watched) > 0
+        return has_begun and not self.is_proven(group, watched)
 
     def free_slots(self, group: str, watched: Sequence[Member], released_down: int) -> int:
         policy = self.policy
         if policy.all_at_once:
             free = len(self.members)
-        elif policy.min_ready_seconds and self.changed_count(group, watched) and not self.is_proven(group, watched):
+        elif self.is_on_trial(group, watched):
             return 0
         else:
             free = policy.max_unavailable - sum(member.state != "ready" for member in watched)
@@ -220,8 +228,8 @@ class _Rollout:
             return Batch(RolloutProgress(target=self.progress.target), release)
         awaited = self.awaited([*unready, *settling])
         reason: SuspensionReason | None = None
-        if halt is None and not unready and not settling:
-            reason = "Canary"
+        if halt is None and not unready:
+            reason = "MinReady" if settling else "Canary"
         elif halt is None and unready and all(member.state == "busy" for member in unready):
             reason = "Busy"
         progress = _with_suspension(self.progress, reason, self.now).model_copy(
@@ -236,7 +244,9 @@ class _Rollout:
         )
         checks = [member.ready_since + self.policy.min_ready_seconds for member in settling]
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
-        return Batch(progress, release, held, next(iter((*unready, *settling)), None), min(checks, default=None))
+        canaries = tuple(member.label for member in self.watched()) if reason == "Canary" else ()
+        waiting_for = next(iter((*unready, *settling)), None)
+        return Batch(progress, release, held, waiting_for, min(checks, default=None), canaries)
 
     def awaited(self, unproven: Iterable[Member]) -> tuple[AwaitedJob, ...]:
         """A job's timeout starts when the wait for it begins, and starts over after a wait for a permit.

@@ -18,6 +18,7 @@ from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProg
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause, signal_name
 
+MAX_NAMED = 3
 FAILURE_CAUSES: frozenset[ExitCause] = frozenset({"exited", "probeFailed", "outOfMemory", "shimLost"})
 """The ends that a job's version is to blame for."""
 
@@ -113,8 +114,9 @@ def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> 
     """What a rollout that has not halted is waiting for. Empty while its jobs are simply starting."""
     member = batch.waiting_for
     if batch.progress.is_paused:
-        return f"paused after the canary: `rmctl promote {owner.ref}` continues"
-    if member is None or member.state in ("missing", "unready"):
+        names = ", ".join(batch.canaries[:MAX_NAMED]) + (", …" if len(batch.canaries) > MAX_NAMED else "")
+        return f"paused after the canary{names and f' on {names}'}: `rmctl promote {owner.ref}` continues"
+    if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
     if member.state == "ready":
         return f"waiting until {member.label} has been ready for {format_duration(policy.min_ready_seconds)}"

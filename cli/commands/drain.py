@@ -293,10 +293,10 @@ def _has_ended(drain: Document) -> bool:
 def _report(progress: Progress, change: Change) -> None:
     document = change.document
     for job in status(document).get("jobs") or ():
-        line = job["reason"] if job.get("obstacle") in SELF_EXPLANATORY else f"{job['status']}: {job['reason']}"
+        state = "left" if job["status"] == "moved" else job["status"]  # it may have completed, or been deleted
+        line = job["reason"] if job.get("obstacle") in SELF_EXPLANATORY else f"{state}: {job['reason']}"
         progress.update(str(job["jobId"]), line)
         if job["status"] in ("migrated", "moved", "terminated"):
             progress.finish(str(job["jobId"]), line)
-    state = ready(document)
-    if state.message:
-        progress.update(f"drain/{metadata(document)['name']}", state.message)
+    if message := ready(document).message:
+        progress.update(f"drain/{metadata(document)['name']}", message)

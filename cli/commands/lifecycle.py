@@ -12,7 +12,7 @@ from rmctl.cli.client.kinds import BUNDLE, MIGRATION, NODE, find_kind
 from rmctl.cli.client.patching import change, patch, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, bundle_named, named_targets
-from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, READY, await_goal, await_ready, parse_goal
+from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, READY, await_goal, await_ready, parse_goal, paused_rollouts
 from rmctl.cli.commands.audit import finding_cells
 from rmctl.cli.errors import ServerRefused, UsageProblem
 from rmctl.cli.output.durations import seconds
@@ -131,8 +131,12 @@ def restart(
             f"{target} {'runs now' if spec(document).get('active') is not False else 'is stopped, and was not started'}"
         )
     dormant = {label(document) for document in found if wait and ready(document).reason == DORMANT}
+    paused = {owner for document in found if wait for owner in paused_rollouts(document)}
     for target in awaited:
         outcome = "is stopped, and was not started" if str(target) in dormant else "restarted"
+        outcome = (
+            "restarted its canary; the other jobs restart when it is promoted" if str(target) in paused else outcome
+        )
         out(f"{target} {outcome if wait else 'is being restarted'}")
     if not wait or by_clock:
         say(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))

@@ -11,7 +11,7 @@ from rmctl.resources.model import Frozen, Instant, Int, Number, Text
 GUARDED_MIN_READY_SECONDS = 30.0
 """The default of `minReadySeconds` for a change that is undone if it fails."""
 
-SuspensionReason = Literal["Busy", "Canary"]
+SuspensionReason = Literal["Busy", "MinReady", "Canary"]
 
 
 class UpdatePolicy(Frozen):
@@ -34,8 +34,8 @@ class Suspension(Frozen):
     """A wait that is not the new version's fault, so that no timeout runs during it."""
 
     reason: SuspensionReason
-    """`Busy`: a changed job is waiting for another job's permit. `Canary`: the rollout is waiting for
-    `rmctl promote`."""
+    """`Busy`: a changed job is waiting for another job's permit. `MinReady`: all changed jobs are ready, and
+    `minReadySeconds` is running. `Canary`: the rollout is waiting for `rmctl promote`."""
     since: Instant
     """When the wait began."""
 
@@ -81,7 +81,7 @@ class RolloutProgress(Frozen):
     since: Instant | None = None
     """The earliest `since` of the awaited jobs."""
     suspended: Suspension | None = None
-    """Set while the rollout is paused for a canary or waiting for a permit."""
+    """Set while the rollout is waiting for a permit, for `minReadySeconds` or for a promotion."""
     suspended_seconds: Number = 0
     """The total duration of this rollout's earlier suspensions."""
     halt: Halt | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_args
 
 from rmctl.controllers.template_rollouts import stage_of
 from rmctl.resources import conditions
@@ -38,7 +38,7 @@ class Observed:
 class Wait:
     message: str
     suspended: SuspensionReason | None = None
-    """Set if no member is waiting for anything but a permit or a promotion. The timeout is not running then."""
+    """Set if no member is waiting for anything but a permit, `minReadySeconds` or a promotion. No timeout runs then."""
 
 
 @dataclass(frozen=True)
@@ -86,9 +86,11 @@ def _suspension(tx: Tx, resource: Stored) -> SuspensionReason | None:
 
 
 def _common(suspensions: Iterable[SuspensionReason | None]) -> SuspensionReason | None:
-    """None if any is None. A wait for a permit ends by itself, so it takes precedence over a pause."""
+    """None if any is None. The waits that end by themselves take precedence over a pause."""
     reasons = set(suspensions)
-    return None if None in reasons or not reasons else "Busy" if "Busy" in reasons else "Canary"
+    return (
+        None if None in reasons else next((reason for reason in get_args(SuspensionReason) if reason in reasons), None)
+    )
 
 
 def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:

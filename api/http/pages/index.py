@@ -28,7 +28,9 @@ from rmctl.store.resource_rows import verified
 
 MOST_CHANGES = 20_000
 """After more revisions, reading everything is faster than following them."""
-UNDER_WAY = frozenset({"-", "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting"})
+UNDER_WAY = frozenset(
+    {"-", "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading", "Replacing"}
+)
 """Reasons of resources that are not ready for a moment."""
 PATIENCE_SECONDS = 300.0
 IN_ORDER = attrgetter("name", "project", "uid")
@@ -73,7 +75,7 @@ class Line(NamedTuple):
         """Whether it needs attention. Work under way does so only if it takes long."""
         if not progress.is_problem(self.kind, self.ready, self.reason) or self.is_finished:
             return False
-        return self.reason not in UNDER_WAY or bool(self.since and now - self.since >= PATIENCE_SECONDS)
+        return self.stalled or self.reason not in UNDER_WAY or bool(self.since and now - self.since >= PATIENCE_SECONDS)
 
     def look(self, now: float) -> str:
         """The style of its state."""

@@ -35,7 +35,7 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
     phases = [job.status.phase for job in services]
     return JobCounts(
         total=len(jobs) + missing,
-        running=sum(job.status.phase == "running" and is_ready(job) for job in services),
+        running=sum(job.status.phase == "running" and (is_ready(job) or job.status.kept) for job in services),
         waiting=phases.count("pending"),
         dormant=phases.count("dormant"),
         dropped=phases.count("dropped"),
@@ -105,7 +105,8 @@ def ready_condition(
         return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
     if plan.rolling:
         done = f"{plan.rollout.updated} of {plan.rollout.total} jobs run the new spec"
-        message = plan.failed or "; ".join(filter(None, (done, plan.progress, plan.waiting)))
+        progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
+        message = f"has halted: {plan.failed}" if plan.failed else progress
         return condition("Ready", False, "RollingOut", message)
     if numbers.total != len(jobs) or not all(map(is_ready, services)):
         return condition("Ready", False, "Starting", summary)
@@ -129,6 +130,8 @@ def _failed_runs(jobs: Sequence[Job]) -> str:
 def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
     breaks = reason == "CrashLooping" and any(map(_next_exit_breaks, jobs))
     text = "; one more exit breaks it" if breaks else ""
+    if reason == "NoFit" and plan.progress and not plan.backup_problem:
+        text += f"; {plan.progress}"
     if plan.backup_problem:
         text += f"; the primary keeps its old spec until the backup is ready: {plan.backup_problem}"
     if plan.waiting:

@@ -128,9 +128,9 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _with_clause(ready: Condition, clause: str) -> Condition:
-    if ready.type != "Ready" or ready.status != "False":
+    if ready.type != "Ready" or ready.status == "Unknown":
         return ready
-    return condition("Ready", False, ready.reason, f"{ready.message}; {clause}")
+    return condition("Ready", ready.status == "True", ready.reason, f"{ready.message}; {clause}")
 
 
 def _explain(stop: PendingStop) -> str:

@@ -248,7 +248,8 @@ def test_a_restart_does_not_pause_and_does_not_get_a_paused_version_past_its_can
     on.change(a_job_entry(count=3, command=["new"])).run()
     on.all().change(restartedAt="2026-01-02T00:00:00Z").run()
     on.all().run()
-    paused = "1 of 3 jobs run the new spec; paused after the canary: `rmctl promote bundle/ch` continues"
+    paused = "1 of 3 jobs run the new spec; paused after the canary on ch/primary/web: "
+    paused += "`rmctl promote bundle/ch` continues"
     assert (with_new_command(on), on.said()) == (["web"], ("False", "RollingOut", paused))
 
 

@@ -99,6 +99,14 @@ def test_jobs_that_are_down_change_together_unless_the_version_is_in_doubt() -> 
     assert stage.ready("a").ready("b").run() == ("c",)
 
 
+def test_a_job_that_is_down_for_a_move_keeps_its_version_until_the_first_batch_has_passed() -> None:
+    stage = RolloutStage.of("a b c", Policy(min_ready_seconds=60)).change()
+    stage.run()
+    assert stage.ready("a").after(5).down("c").run() == ()
+    assert stage.progress.suspended == Suspension(reason="MinReady", since=stage.now)
+    assert stage.after(55).run() == ("c",)
+
+
 def test_a_job_that_is_down_is_not_held_while_the_changed_job_is_the_last_ready_one() -> None:
     stage = RolloutStage.of("a b", Policy(canary=1)).change()
     stage.run()
@@ -124,7 +132,7 @@ def test_a_canary_pauses_once_it_has_passed_until_it_is_promoted(all_at_once: bo
     assert stage.progress.suspended == Suspension(reason="Canary", since=stage.now)
     assert (stage.after(1000).down("c").run(), stage.progress.halt) == ((), None)
     assert stage.promote().run() == ("c", "b")
-    assert (stage.progress.suspended, stage.progress.suspended_seconds) == (None, 1000)
+    assert (stage.progress.suspended, stage.progress.suspended_seconds) == (None, 5 + 1000)
 
 
 def test_a_promotion_does_not_cover_the_next_version() -> None:

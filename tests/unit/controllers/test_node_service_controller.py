@@ -294,5 +294,5 @@ def test_a_canary_pauses_the_change():
     stage = Stage.of("a", "b", "c").change("new", update={"canary": 1})
     stage.run()
     assert stage.ready("a").run().children == ()
-    paused = "1 of 3 nodes updated; paused after the canary: `rmctl promote node-service/ship` continues"
+    paused = "1 of 3 nodes updated; paused after the canary on a: `rmctl promote node-service/ship` continues"
     assert stage.says() == ("False", "RollingOut", paused)

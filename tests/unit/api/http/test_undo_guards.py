@@ -136,7 +136,7 @@ def test_a_change_that_became_ready_is_not_undone_later(server: Server) -> None:
     assert (server.origins(A), server.guard(guard)["state"]) == ([(2, False, None)], "ready")
 
 
-@pytest.mark.parametrize(("reason", "state"), [("Busy", "watching"), ("Canary", "paused")])
+@pytest.mark.parametrize(("reason", "state"), [("Busy", "watching"), ("MinReady", "watching"), ("Canary", "paused")])
 def test_the_timeout_does_not_run_during_a_suspension(server: Server, reason: str, state: str) -> None:
     (guard,) = server.apply({A: version(2)}, timeout=60)
     server.report(A, suspended=reason)
