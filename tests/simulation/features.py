@@ -297,6 +297,20 @@ def crash(mix: Mix) -> None:
         machine.end(process, "exited", signal=9)
 
 
+@register(ACTIONS, 4, requires=("run_to_completion",))
+def end_run(mix: Mix) -> None:
+    """A run-to-completion job is killed, or its machine shuts down cleanly."""
+    if (running := mix.pick_process(entry="batch")) is not None:
+        machine, process = running
+        if mix.pick(True, False):
+            machine.end(process, "exited", signal=9)
+        else:
+            agent = mix.world.node(machine.name)
+            agent.reboot(wiped=False, clean=True)
+            agent.start()
+            mix.world.disturb()
+
+
 @register(ACTIONS, 0.7)
 def lost_node(mix: Mix) -> None:
     link = mix.pick(*mix.world.nodes).link

@@ -75,8 +75,9 @@ class Mix:
     def pick(self, *choices: T) -> T:
         return self.world.random.choice(choices)
 
-    def pick_process(self) -> tuple[Machine, Process] | None:
+    def pick_process(self, entry: str | None = None) -> tuple[Machine, Process] | None:
         running = [(node.machine, process) for node in self.world.nodes for process in node.machine.alive()]
+        running = [pair for pair in running if entry in (None, pair[1].command.spec.entry)]
         return self.pick(*running) if running else None
 
     def next_version(self) -> int:
