@@ -94,7 +94,7 @@ class RolloutLaws:
             other.uid: (other, release)
             for other in self._world.watcher.jobs.values()
             if (release := self._releases.get(other.uid)) is not None and release.version == version
-            if same_group(job, other) and _is_service(other) and not other.deleting
+            if same_group(job, other) and _is_service(other) and _is_wanted(owner, other)
             if not other.spec.node_service or self._world.watcher.is_heard(other.spec.job_name)
         }.values()
         if owner.status.rollout.promoted and owner.status.observed_generation == owner.generation:
@@ -119,11 +119,12 @@ class RolloutLaws:
     def end_commit(self, commands: list[EffectRecord]) -> None:
         for job in self._released_now:
             self._check_halt(job)
-        for command in commands:
-            if command.kind in ("StartJob", "PrepareJob"):
-                self._check_digest(command)
+        earlier = dict(self._pins)
         for uid in self._owners_before:
             self._follow_pins(self._world.watcher.owners[uid])
+        for command in commands:
+            if command.kind in ("StartJob", "PrepareJob"):
+                self._check_digest(command, earlier)
         self._released_now.clear()
         self._owners_before.clear()
 
@@ -160,13 +161,14 @@ class RolloutLaws:
             self._pins[key] = digest
             known.add(digest)
 
-    def _check_digest(self, command: EffectRecord) -> None:
-        """Starts after a pin use that digest."""
+    def _check_digest(self, command: EffectRecord, earlier: dict[tuple[object, ...], str]) -> None:
+        """Starts after a pin use that digest. Applying an old spec again, unlike an undo, removes its pin."""
         job = self._world.watcher.jobs.get(command.uid)
         if job is None or job.spec.image is None:
             return
-        pinned = self._pins.get(_pin_key(job.owner or "", job.spec, job.spec.restarted_at))
-        if pinned is not None:
+        key = _pin_key(job.owner or "", job.spec, job.spec.restarted_at)
+        pinned = self._pins.get(key)
+        if pinned is not None and key in earlier:
             self._world.counts["starts with a pinned digest"] += 1
             if (requested := command.request.get("imageDigest")) != pinned:
                 self._world.fail(f"{job.ref} starts with the digest {requested}, and its version has {pinned}")
@@ -193,6 +195,13 @@ def _group_version(job: Job, version: str) -> tuple[object, ...]:
 
 def _is_service(job: Job) -> bool:
     return job.spec.active and job.spec.schedule is None and not job.spec.runs_to_completion
+
+
+def _is_wanted(owner: Owner, job: Job) -> bool:
+    """The reconcile that deletes a job for a lower `count` writes the other jobs first."""
+    return not job.deleting and (
+        isinstance(owner, NodeService) or any(job.spec.job_name in entry.members for entry in owner.spec.jobs)
+    )
 
 
 def _is_ready_with_spec(job: Job) -> bool:
