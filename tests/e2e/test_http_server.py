@@ -409,7 +409,7 @@ def test_a_plan_stores_nothing(served):
         (
             b'{"documents": [{}], "x": 1}',
             400,
-            "unknown field x; a batch has documents, fieldManager, force, dryRun, project",
+            "unknown field x; a batch has documents, fieldManager, force, dryRun, project, undoOnFailure",
         ),
     ],
 )

@@ -124,7 +124,7 @@ def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _with_ended_claims(builder: DecisionBuilder) -> DecisionBuilder:
-    """Add the claims whose instances have ended or have never started."""
-    claims = builder.view.allocations
+    """Add the claims whose instances have ended or have never started, except that of a move's target."""
+    claims = (claim for claim in builder.view.allocations if claim.instance not in moves.kept_instances(builder))
     ended = tuple(claim for claim in claims if isinstance(builder.states[claim.instance], (*ENDED, NotStarted)))
     return changed(builder, ended_claims=ended)

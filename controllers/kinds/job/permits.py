@@ -98,7 +98,8 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     moving = move is not None and not move.over and move_rules.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:
         return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
-    if builder.now >= permit.deadline or (status.node is not None and builder.view.node(status.node).lost):
+    node = status.node if builder.wanted_claim is None else builder.wanted_claim.node
+    if builder.now >= permit.deadline or (node is not None and builder.view.node(node).lost):
         return False
     if builder.job.deleting:
         return builder.finalizers is None

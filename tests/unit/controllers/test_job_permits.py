@@ -163,6 +163,16 @@ def test_a_job_that_a_drain_and_an_update_both_want_restarts_once_elsewhere():
     assert starts == [("start/1/1", "node-a"), ("start/2/1", "node-b")]
 
 
+def test_an_address_restart_does_not_release_the_target_of_a_move_that_is_waiting():
+    on = service().migrate(strategy="overlap")
+    on.state("node-b", machine="m5.large of aws").run()
+    on.spec(**CHANGES["addresses"]).run()
+    on.run()
+    assert (disturbed(on), on.job.status.move.phase, list(on.allocations)) == (True, "preparing", [OLD, NEW])
+    on.told("exited", OLD, code=0).run()
+    assert (on.job.status.move.reason, NEW in on.allocations) == ("the old instance ended first", False)
+
+
 def test_a_job_that_has_not_started_leaves_a_drained_node_immediately():
     on = stage()
     on.run()
