@@ -180,7 +180,11 @@ class RolloutLaws:
             jobs = [job for job in self._world.watcher.jobs.values() if job.owner == owner.uid]
             if not jobs or rollout.halt is not None or rollout.is_paused:
                 continue
-            if rollout.is_active and owner.spec.update.ready_timeout_seconds is not None:
+            if (
+                rollout.is_active
+                and owner.spec.update.ready_timeout_seconds is not None
+                and not _is_untried(owner, jobs)
+            ):
                 yield f"the rollout of {owner.ref} is neither done, halted nor paused: {rollout.awaited}"
             if not rollout.is_active and self._world.mix is not None:
                 yield from (f"{job.ref} has missed a completed rollout" for job in jobs if _is_outdated(owner, job))
@@ -198,9 +202,17 @@ def _is_service(job: Job) -> bool:
 
 
 def _is_wanted(owner: Owner, job: Job) -> bool:
-    """The reconcile that deletes a job for a lower `count` writes the other jobs first."""
-    return not job.deleting and (
-        isinstance(owner, NodeService) or any(job.spec.job_name in entry.members for entry in owner.spec.jobs)
+    """The reconcile that deletes a job for a lower `count`, or a removed backup, writes the other jobs first."""
+    if job.deleting or isinstance(owner, NodeService):
+        return not job.deleting
+    has_entry = any(job.spec.job_name in entry.members for entry in owner.spec.jobs)
+    return has_entry and job.spec.index < owner.spec.replica_count
+
+
+def _is_untried(owner: Owner, jobs: list[Job]) -> bool:
+    """A node service whose version fits on no node has nothing left to release, and watches for the first start."""
+    return isinstance(owner, NodeService) and all(
+        job.status.phase == "pending" and job.spec.env == owner.spec.job.env for job in jobs
     )
 
 
