@@ -97,7 +97,8 @@ class DisruptionLaws:
         timeout = owner.spec.update.ready_timeout_seconds or DEFAULT_PERMIT_SECONDS
         if permit.deadline - permit.since > timeout + ROUNDING_SECONDS:
             self._world.fail(f"{job.ref} takes a permit for {permit.deadline - permit.since:g} s, not {timeout:g} s")
-        if self._ignores_budget(before, permit, owner):
+        node = self._node_of(permit.instance) or before.status.node
+        if self._ignores_budget(before, permit, owner) or self._world.watcher.drains.evicts(node):
             return
         mates = job.spec.co_locate_with if permit.cause == "move" else ()
         siblings = [
@@ -117,7 +118,7 @@ class DisruptionLaws:
             self._world.fail(f"{takes} while {in_group} hold one, with maxUnavailable {len(in_group)} or less")
         peers = [other for other in siblings if same_group(job, other) and _is_peer(other, permit)]
         covered = any(ready_instance(peer) and peer.status.disruption is None for peer in peers)
-        if peers and not covered and ready_instance(before) and not self._may_take_last(job, permit):
+        if peers and not covered and ready_instance(before) and not self._may_take_last(job, permit, node):
             self._world.fail(f"{takes}, and none of {[peer.name for peer in peers]} is ready without one")
 
     def _ignores_budget(self, job: Job, permit: Permit, owner: Bundle | NodeService) -> bool:
@@ -143,15 +144,20 @@ class DisruptionLaws:
             or self._world.watcher.drains.evicts(status.node)
         )
 
-    def _may_take_last(self, job: Job, permit: Permit) -> bool:
+    def _may_take_last(self, job: Job, permit: Permit, node: str | None) -> bool:
         move = job.status.move
         return (
             job.spec.node_service
             or permit.cause == "addresses"
             or (move is not None and move.strategy != "stopThenStart")
             or (permit.cause == "move" and job.uid in self._forced_jobs)
-            or self._world.watcher.drains.forced_share_elapsed(job.status.node) >= 0
+            or self._world.watcher.drains.forced_share_elapsed(node) >= 0
         )
+
+    def _node_of(self, instance: str) -> str | None:
+        """A job's `status.node` already names the target of its move, and is unset while it is waiting for a node."""
+        claims = self._world.watcher.allocations.values()
+        return next((claim.node for claim in claims if claim.instance == instance), None)
 
     # commands
 

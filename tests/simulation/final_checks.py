@@ -38,7 +38,9 @@ CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Further reasons for a job that keeps exiting by itself."""
 LACKING = frozenset({"NoImage", "NoSecret"})
 """A paused or halted rollout can leave a job with a version that cannot start."""
-QUIET_BUNDLES = frozenset({"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut"})
+QUIET_BUNDLES = frozenset(
+    {"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut", "Scheduled"}
+)
 Some = Resource[Any, Any]
 
 

@@ -21,6 +21,8 @@ class ListLaws:
         self._world = world
         self._withdrawn_at: dict[str, float] = {}
         """By instance: when its job stopped calling it ready, or was deleted."""
+        self._called_ready: set[str] = set()
+        """Other instances can be in a list only because it had fallen back to all placed jobs."""
 
     def job_written(self, before: Job | None, job: Job) -> None:
         instance = ready_instance(before)
@@ -28,6 +30,7 @@ class ListLaws:
             self._withdrawn_at.setdefault(instance, self._world.scheduler.now)
         elif (instance := ready_instance(job)) is not None:
             self._withdrawn_at.pop(instance, None)
+            self._called_ready.add(instance)
 
     def ordered(self, command: EffectRecord) -> None:
         """No instance in a ready list is ordered to stop, except on timeout, eviction or fallback."""
@@ -45,6 +48,8 @@ class ListLaws:
                 self._world.counts["stops after delisting"] += 1
             elif now - self._withdrawn_at.get(instance, now) >= RELOAD_TIMEOUT_SECONDS:
                 self._world.counts["stops after a reload timeout"] += 1
+            elif instance not in self._called_ready:
+                self._world.counts["stops of an instance in a fallback list"] += 1
             elif self._ready_addresses(user) and not self._world.watcher.drains.evicts(command.target):
                 self._world.fail(f"{job.ref} orders {command.words}, and {user.ref} still lists it: {listed}")
 

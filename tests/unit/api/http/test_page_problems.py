@@ -1,0 +1,21 @@
+"""Which resources the overview lists as problems."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.api.http.pages.index import Line
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason", "stalled", "listed"),
+    [
+        ("bundle", "RollingOut", False, False),
+        ("bundle", "RollingOut", True, True),
+        ("job", "Busy", False, False),
+        ("job", "LastReady", False, True),
+    ],
+)
+def test_a_change_in_progress_is_a_problem_only_if_it_needs_an_operator(kind, reason, stalled, listed):
+    fields = dict.fromkeys(Line._fields, "") | {"kind": kind, "ready": "False", "reason": reason, "stalled": stalled}
+    assert Line(**fields | {"since": 100.0}).is_problem(101.0) == listed
