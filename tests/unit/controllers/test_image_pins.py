@@ -33,7 +33,7 @@ from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
 from tests.support.stores import open_store
 
-ANA, OPTIONS = Caller("ana"), WriteOptions("rmctl")
+ANA = Caller("ana")
 BUNDLE, SERVICE, TEMPLATE = Ref("bundle", "w", "default"), Ref("node-service", "s"), Ref("template", "web", "default")
 V1, V2 = "sha256:1", "sha256:2"
 LATER = "2030-01-01T00:00:00Z"
@@ -58,14 +58,14 @@ class Site:
         submission = read({"apiVersion": "rmctl/v1", "kind": ref.kind, "metadata": {"name": ref.name}, "spec": spec})
 
         def write(tx: Any) -> None:
-            (written,) = batch.apply(tx, [submission], OPTIONS)
+            (written,) = batch.apply(tx, [submission], WriteOptions("rmctl"))
             audit.record_write(tx, ANA, written.resource, written.outcome)
 
         self.owner = self.owner if ref == TEMPLATE else ref
         return self._step(write)
 
     def undo(self, ref: Ref, to: int) -> Site:
-        return self._step(lambda tx: undo_all(tx, [Wish(ref, to)], OPTIONS, ANA))
+        return self._step(lambda tx: undo_all(tx, [Wish(ref, to)], WriteOptions("rmctl"), ANA))
 
     def join(self, node: str) -> Site:
         status = NodeStatus(phase="running")

@@ -75,4 +75,4 @@ def test_a_key_costs_few_statements(cycle: Cycle) -> None:
     cycle.run()
     cycle.store.writer._connection.driver.set_trace_callback(None)
     kinds = Counter(statement.split()[0] for statement in statements)
-    assert kinds == {"INSERT": 38, "UPDATE": 40, "DELETE": 10, "SELECT": 16, "BEGIN": 2, "COMMIT": 2}
+    assert kinds == {"INSERT": 31, "UPDATE": 40, "DELETE": 10, "SELECT": 16, "BEGIN": 2, "COMMIT": 2}

@@ -75,7 +75,7 @@ def test_passes_gather_work_only_if_none_is_left(tmp_path: Path, keys: int, pass
 
 
 def test_the_floor_of_the_benchmark_runs_all_statements_of_a_job() -> None:
-    assert 18 < measure_floor(batches=1).statements < 23
+    assert 16 < measure_floor(batches=1).statements < 19
 
 
 @pytest.mark.parametrize("answered", [True, False])
