@@ -20,14 +20,13 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 CALLER = Caller("operator")
-OPTIONS = WriteOptions("rmctl", caller=CALLER)
 POLL_SECONDS = 1.0
 
 
 def undo(ref: Ref, tx: Tx) -> None:
     """`rmctl undo`, which is refused if no earlier generation became ready."""
     with suppress(Problem):
-        tx.attempt(lambda part: undo_all(part, [Wish(ref)], OPTIONS, CALLER))
+        tx.attempt(lambda part: undo_all(part, [Wish(ref)], WriteOptions("rmctl", caller=CALLER), CALLER))
 
 
 def watch_guards(world: World) -> None:
@@ -42,7 +41,7 @@ def watch_guards(world: World) -> None:
 
 def _settle(guard_id: str, tx: Tx) -> str | None:
     try:
-        tx.attempt(partial(settle, guard_id=guard_id, options=OPTIONS))
+        tx.attempt(partial(settle, guard_id=guard_id, options=WriteOptions("rmctl", caller=CALLER)))
     except Problem as problem:
         _refuse(tx, guard_id, problem.message)
     guard = undo_guards.find(tx, guard_id)
