@@ -214,5 +214,5 @@ async def test_a_job_that_exits_on_its_reload_signal_is_not_ready_while_its_shim
         await to_thread.run_sync(until, lambda: node.reports[-1].state == "ready")
         await node.supervisor.reload(order.instance, (), signal.SIGHUP)
         end = await node.exit_of(order.instance)
-    assert [one.state for one in node.reports] == ["running", "ready", "stopping", "exited"]
+    assert [report.state for report in node.reports] == ["running", "ready", "stopping", "exited"]
     assert (end.cause, end.signal) == ("exited", signal.SIGHUP)
