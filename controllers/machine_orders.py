@@ -7,7 +7,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from rmctl.controllers.placement_requests import gpus_of, shape_of
+from rmctl.controllers.instance_description import describe, planned_devices, planned_shape
+from rmctl.controllers.supply import Supply
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
 from rmctl.resources.names import label_problem
@@ -15,22 +16,28 @@ from rmctl.resources.records.machine import NewMachine
 
 
 def new_machine(
-    identity: str, pool: Pool, tier: Tier, shape: InstanceShape, place: str, more: Mapping[str, Any] | None = None
+    identity: str,
+    pool: Pool,
+    tier: Tier,
+    shape: InstanceShape,
+    place: str,
+    supply: Supply,
+    more: Mapping[str, Any] | None = None,
 ) -> NewMachine:
     """A machine in a place of its tier, which is a subnet or a zone, or "" for any.
 
     The name of the node follows from `identity`, so that a pass that is repeated orders no second one. `more` are
     fields of the node's spec.
     """
-    found = shape_of(shape)
+    planned = planned_shape(shape, tier.machine)
     return NewMachine(
         node=f"{_label(tier.name)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}",
         pool=pool.name,
         tier=tier.name,
-        spec={**_spec(pool, tier, shape, place), **(more or {})},
-        amounts={"vcpu": found.capacity.capacity_milli, "cores": found.capacity.cores, "memory": shape.memory_mib},
-        devices=gpus_of(shape),
-        labels=dict.fromkeys(found.labels, "1"),
+        spec={**_spec(pool, tier, shape, place, supply), **(more or {})},
+        amounts={"vcpu": planned.capacity.capacity_milli, "cores": planned.capacity.cores, "memory": shape.memory_mib},
+        devices=planned_devices(shape),
+        labels=planned.labels,
         price=shape.price_per_hour,
         most=tier.max_nodes,
         spend=pool.spec.limits.spend_per_hour,
@@ -43,20 +50,22 @@ def _label(tier: str) -> str:
     return f"{words[:54]}-" if words else ""
 
 
-def _spec(pool: Pool, tier: Tier, shape: InstanceShape, place: str) -> Document:
+def _spec(pool: Pool, tier: Tier, shape: InstanceShape, place: str, supply: Supply) -> Document:
+    instance = describe(tier, shape, supply.catalog(tier))
     spec: Document = {
         "pool": pool.name,
         "tier": tier.name,
         "provider": tier.kind,
         "instanceType": shape.instance_type,
+        "instance": instance.model_dump(mode="json", by_alias=True, exclude_defaults=True),
     }
     if tier.region is not None:
         spec["region"] = tier.region
     subnets = () if tier.machine is None else tier.machine.subnets
     if tier.kind == "oci" and subnets:
         spec["subnet"] = subnets[0]
-    if place in subnets:
+    if place in tier.subnet_places:
         spec["subnet"] = place
-    elif place:
-        spec["zone"] = place
+    if zone := supply.zone_of(tier, place):
+        spec["zone"] = zone
     return spec

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Annotated, Literal
@@ -118,26 +118,3 @@ def terminate_effect(provider: str, number: int, node: str, provider_id: str) ->
 def client_token(effect: str, request: Mapping[str, object]) -> str:
     """The token by which a provider recognises a repeated request: 64 hexadecimal digits."""
     return hashlib.sha256(canonical({"effect": effect, "request": request}).encode()).hexdigest()
-
-
-def boot_script(node: str, server: str, flags: Sequence[str] = ()) -> str:
-    """The user data of an image that has rmctl and its unit for agents: it starts the agent on the first boot.
-
-    `flags` are options of `rmctl agent`, without spaces: the unit splits them there.
-    """
-    own = " ".join(("--node", node, *flags))
-    lines = (f"RM_AGENTS={server}", f"RM_JOIN_TOKEN={JOIN_TOKEN}", f"RMCTL_AGENT_FLAGS={own} --address $address")
-    return "\n".join(
-        (
-            "#!/bin/sh",
-            "set -eu",
-            "umask 077",
-            "address=$(hostname -I | cut -d ' ' -f 1)",
-            "mkdir -p /etc/rmctl",
-            "cat >/etc/rmctl/agent.env <<END",
-            *lines,
-            "END",
-            "systemctl enable --now rmctl-agent",
-            "",
-        )
-    )

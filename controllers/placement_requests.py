@@ -6,13 +6,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from rmctl.controllers.instance_description import GPU, PROCESS, planned_shape
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
+from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import (
     CONTAINER,
     WHOLE,
     Amounts,
     Ask,
-    Atom,
     FleetView,
     Forbid,
     PoolPolicy,
@@ -21,24 +22,18 @@ from rmctl.placement import (
     TierPolicy,
     capability_labels,
     driver_label,
-    node_devices,
 )
 from rmctl.placement.request import ANY_VALUE, SparePreference
 from rmctl.resources.device_asks import DeviceAsk
-from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
-from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, PoolSpec, Tier
+from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import short_reference
-from rmctl.resources.records.machine import SoldOut, planned_gpus
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
 
-GPU = "gpu"
-PROCESS = "process"
-"""The driver that starts commands, which every agent has."""
 MODEL = "gpuModel"
 ROUNDING = 1e-6
 """By which sums of prices may be off."""
@@ -158,64 +153,43 @@ def exclusive(spec: JobSpec, mates: Sequence[Mate]) -> bool:
 
 
 def policy_of(
-    pool: PoolSpec,
-    scheduling: Scheduling = PLAIN,
-    *,
-    archived: bool = False,
-    sold_out: Sequence[SoldOut] = (),
-    spent: float = 0.0,
+    pool: PoolSpec, scheduling: Scheduling = PLAIN, *, archived: bool = False, supply: Supply = NO_SUPPLY
 ) -> PoolPolicy:
-    """The placement policy of a pool. An archived pool, which is being deleted, takes no new jobs.
-
-    `spent` is the price per hour of the machines that the pool has bought.
-    """
-    tiers = tuple(_tier(tier, scheduling, sold_out, pool.limits.spend_per_hour, spent) for tier in pool.tiers)
+    """The placement policy of a pool. An archived pool, which is being deleted, takes no new jobs."""
+    tiers = tuple(_tier(tier, scheduling, supply, pool.limits.spend_per_hour) for tier in pool.tiers)
     return scheduling.of(PoolPolicy(tiers=tiers, archived=archived, provisioning=bool(scheduling.clouds)), pool)
 
 
-def places_of(tier: Tier) -> tuple[str, ...]:
-    """Where machines of a tier can be started: its subnets, or else its zones; "" leaves it to the cloud.
-
-    A subnet of OCI spans the zones of its region, so that the zones are the places there.
-    """
-    subnets = () if tier.machine is None or tier.kind == "oci" else tier.machine.subnets
-    return subnets or tier.zones or ("",)
-
-
-def open_places(tier: Tier, instance_type: str, sold_out: Sequence[SoldOut]) -> tuple[str, ...]:
-    """The places of a tier that may have a machine of this type."""
-    closed = {one.place for one in sold_out if (one.tier, one.instance_type) == (tier.name, instance_type)}
-    return () if "" in closed else tuple(place for place in places_of(tier) if place not in closed)
-
-
-def _tier(
-    tier: Tier, scheduling: Scheduling, sold_out: Sequence[SoldOut], budget: float | None, spent: float
-) -> TierPolicy:
+def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | None) -> TierPolicy:
     elastic = tier.scale_out == "elastic"
     no_access = f"the server has no access to {tier.kind}" if elastic and tier.kind not in scheduling.clouds else ""
     return TierPolicy(
-        closed=no_access or (NO_MACHINE if tier.lacks_machine else ""),
+        closed=no_access or supply.obstacle(tier),
         name=tier.name,
         kind=tier.kind,
         packing=tier.packing_strategy,
         elastic=elastic,
         shapes=tuple(
-            _affordable(shape_of(one, _sold_out(tier, one, sold_out)), one.price_per_hour or 0.0, budget, spent)
-            for one in tier.candidate_instance_types
+            _affordable(_available(tier, shape, supply), shape.price_per_hour or 0.0, budget, supply.spent)
+            for shape in supply.shapes(tier)
         ),
-        zones=tier.zones,
+        zones=supply.zones(tier),
         max_nodes=tier.max_nodes,
     )
 
 
-def _sold_out(tier: Tier, shape: InstanceShape, sold_out: Sequence[SoldOut]) -> str:
-    """Until when there is no such machine in any place of the tier; empty if there may be one."""
-    if open_places(tier, shape.instance_type, sold_out):
-        return ""
-    closed = [one for one in sold_out if (one.tier, one.instance_type) == (tier.name, shape.instance_type)]
-    first = min(closed, key=lambda one: (one.place != "", one.until))
+def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
+    """The planned shape, closed if no place of the tier can launch it now."""
+    planned = planned_shape(shape, tier.machine)
+    if supply.open_places(tier, shape.instance_type):
+        return planned
+    backoffs = supply.backoffs(tier, shape.instance_type)
+    if not backoffs:
+        return replace(planned, closed=f"{tier.kind} does not offer {shape.instance_type} in the tier's zones")
+    first = min(backoffs, key=lambda entry: (entry.place != "", entry.until))
     reason = f": {first.reason}" if first.reason else ""
-    return f"{tier.kind} gives no {shape.instance_type} until {rfc3339(float(int(first.until)))}{reason}"
+    until = rfc3339(float(int(first.until)))
+    return replace(planned, closed=f"{tier.kind} gives no {shape.instance_type} until {until}{reason}")
 
 
 def _affordable(shape: Shape, price: float, budget: float | None, spent: float) -> Shape:
@@ -225,20 +199,6 @@ def _affordable(shape: Shape, price: float, budget: float | None, spent: float) 
     costs = f"{shape.instance_type} costs {price:g} an hour"
     limit = f"the pool spends {round(spent, 4):g} of at most {budget:g}"
     return replace(shape, closed=f"{costs}, and {limit}", budget=round(spent + price, 4))
-
-
-def gpus_of(shape: InstanceShape) -> tuple[Device, ...]:
-    """The GPUs that machines of this type have, as the pool declares them."""
-    return planned_gpus([gpu.model for gpu in shape.gpus for _ in range(gpu.count)])
-
-
-def shape_of(shape: InstanceShape, closed: str = "") -> Shape:
-    """The shape as the placer sees it. `closed` says why there is no such machine."""
-    capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
-    labels = dict.fromkeys((*capability_labels(shape.capabilities), driver_label(PROCESS)), "")
-    gpus = gpus_of(shape)
-    atoms = [Atom(gpu.id, GPU, tuple(gpu.attributes.items()), position=at) for at, gpu in enumerate(gpus)]
-    return Shape(shape.instance_type, capacity, labels, board=node_devices(atoms) if atoms else None, closed=closed)
 
 
 def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:

@@ -33,9 +33,9 @@ class FirstBoot(NamedTuple):
 
 
 def read_user_data(text: str) -> FirstBoot:
-    """The agent that `boot_script` of `controllers/machine_requests.py` starts, with an address of this machine."""
+    """The agent that `boot_script` of `controllers/boot_script.py` starts, with an address of this machine."""
     found = dict(re.findall(r"^(RM_AGENTS|RM_JOIN_TOKEN|RMCTL_AGENT_FLAGS)=(.*)$", text, re.MULTILINE))
-    flags = shlex.split(found.pop("RMCTL_AGENT_FLAGS").replace("$address", "127.0.0.1"))
+    flags = shlex.split(found.pop("RMCTL_AGENT_FLAGS").replace("$address", "127.0.0.1").replace(" --metadata ec2", ""))
     return FirstBoot(flags[flags.index("--node") + 1], tuple(flags), found)
 
 

@@ -303,10 +303,7 @@ def _avoided(resource: Interruption, view: InterruptionView, now: float) -> tupl
     if tier is None or len(elastic) == 1 or tier.name not in others:
         return ()
     reason = "its provider keeps recommending to leave machines of this tier"
-    return tuple(
-        SoldOut(pool.name, tier.name, shape.instance_type, "", now + AVOID_TIER_SECONDS, reason, "REBALANCE")
-        for shape in tier.candidate_instance_types
-    )
+    return (SoldOut(pool.name, tier.name, "", "", now + AVOID_TIER_SECONDS, reason, "REBALANCE"),)
 
 
 def _block(resource: Interruption, view: InterruptionView, *, closed: bool) -> tuple[Block | Unblock, ...]:

@@ -9,9 +9,10 @@ from typing import ClassVar, TypeVar
 from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
-from rmctl.controllers.placement_requests import open_places, policy_of
+from rmctl.controllers.placement_requests import policy_of
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
@@ -31,6 +32,7 @@ from rmctl.resources.kinds.pool import (
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import SoldOut, TierCost
+from rmctl.resources.tier_catalog import TierCatalog
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
 HOUR = 3600.0
@@ -61,12 +63,17 @@ class PoolView:
     """Criteria that its ranking names and no plugin provides."""
     clouds: frozenset[str] = frozenset()
     """The kinds of tiers whose machines this server can start."""
+    catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
     sold_out: Sequence[SoldOut] = ()
     costs: Mapping[str, TierCost] = field(default_factory=dict)
     """By tier."""
     spares: SparePool | None = None
     recommendations: Sequence[Recommendation] = ()
     """The rebalance recommendations that are in force."""
+
+    @property
+    def supply(self) -> Supply:
+        return Supply(self.catalogs, self.sold_out, sum(cost.per_hour for cost in self.costs.values()))
 
 
 class PoolController:
@@ -88,6 +95,7 @@ class PoolController:
             waiting_jobs=reader.waiting_jobs(resource.name),
             strangers=reader.scheduling().strangers(resource.spec),
             clouds=reader.scheduling().clouds,
+            catalogs=reader.catalogs(resource.name),
             sold_out=reader.sold_out(resource.name),
             costs=reader.costs(resource.name),
             spares=spares if isinstance(spares, SparePool) else None,
@@ -187,9 +195,10 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
     refusals = {one.name: one.refused.reason for one in tiers if one.refused is not None}
     for tier in pool.spec.tiers:
         short = [one for one in view.sold_out if one.tier == tier.name and one.code in NO_STOCK]
+        stock = Supply(view.catalogs, short)
         if tier.name in refusals:
             found["BadCredentials"] = tier.kind, refusals[tier.name]
-        elif short and not any(open_places(tier, one.instance_type, short) for one in tier.candidate_instance_types):
+        elif short and not any(stock.open_places(tier, shape.instance_type) for shape in stock.shapes(tier)):
             found["OutOfStock"] = tier.kind, f"tier {tier.name}: {short[0].reason}"
     return {
         reason: f"{found[reason][0]} {words}: {found[reason][1]}"
@@ -297,7 +306,7 @@ def _conditions(
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
     """Why no tier buys machines for the jobs that wait, if all have a reason that does not depend on the job."""
-    policy = policy_of(pool.spec, sold_out=view.sold_out, spent=sum(cost.per_hour for cost in view.costs.values()))
+    policy = policy_of(pool.spec, supply=view.supply)
     reasons = []
     for tier in tiers:
         nodes = sum(node.spec.tier == tier.name for node in view.nodes)

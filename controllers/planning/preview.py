@@ -17,6 +17,7 @@ from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
 from rmctl.placement.explain.explanation import (
     Suggestion,
@@ -110,13 +111,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         ]
     siblings = tuple(Sibling(mate.ref, mate) for mate in mates)
     request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
-    policy = policy_of(
-        pool.spec,
-        reader.scheduling(),
-        archived=pool.deleting,
-        sold_out=reader.sold_out(pool.name),
-        spent=reader.spent(pool.name),
-    )
+    policy = policy_of(pool.spec, reader.scheduling(), archived=pool.deleting, supply=Supply.of(reader, pool.name))
     done = plan(request, view, policy)
     told = trace_of(done, request, view, policy)
     help_ = would_fit(request, view, policy) if told.outcome == "unschedulable" else ()
@@ -181,13 +176,7 @@ def _placed(
     if not isinstance(pool, Pool):
         return Preview(name, None, None, missing_pool(made.spec.pool, "bundle"))
     others = [Mate(Ref("job", o.key.wire, bundle.project), o.spec) for o in change.expected if o.key != made.key]
-    policy = policy_of(
-        pool.spec,
-        reader.scheduling(),
-        archived=pool.deleting,
-        sold_out=reader.sold_out(pool.name),
-        spent=reader.spent(pool.name) + planned.price(pool.name),
-    )
+    policy = policy_of(pool.spec, reader.scheduling(), archived=pool.deleting, supply=planned.supply(pool.name, reader))
     job = change.jobs.get(made.key.wire)
     changed = change.restarts(made)
     own = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}

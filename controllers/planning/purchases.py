@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from rmctl.controllers.kinds.job.machine_order import new_machine
 from rmctl.controllers.runtime.fleet import node_of
 from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, NodeView, Placed, Provision, Request
 from rmctl.placement.claims import granted_devices
 from rmctl.resources.canonical_json import Document
@@ -55,7 +56,7 @@ class PlannedFleet:
 
     def buy(self, pool: Pool, answer: Provision, request: Request, reader: SnapshotReader) -> Placed:
         """Add the machine that the placer asks for. Returns the place of the job on it."""
-        node = self.add(pool, new_machine(pool, answer, reader.sold_out(pool.name), "planned"), reader)
+        node = self.add(pool, new_machine(pool, answer, Supply.of(reader, pool.name), "planned"), reader)
         return Placed(node.name, answer.tier, answer.violated, granted_devices(request, node, binpack=True))
 
     def add(self, pool: Pool, machine: NewMachine, reader: SnapshotReader) -> NodeView:
@@ -70,6 +71,11 @@ class PlannedFleet:
             self.budgets[pool.name] = Budget(reader.spent(pool.name), unpriced, pool.spec.limits.spend_per_hour)
         return node
 
+    def supply(self, pool: str, reader: SnapshotReader) -> Supply:
+        """The pool's supply after the launches planned so far."""
+        supply = Supply.of(reader, pool)
+        return replace(supply, spent=supply.spent + self.price(pool))
+
     def price(self, pool: str) -> float:
         """The price per hour of the machines that the pool would buy, as far as it is known."""
         return sum(one.machine.price or 0.0 for one in self.purchases.values() if one.machine.pool == pool)
@@ -79,7 +85,7 @@ class PlannedFleet:
         return [
             {
                 "name": name,
-                **{key: value for key, value in one.machine.spec.items() if value and key != "spare"},
+                **{key: value for key, value in one.machine.spec.items() if value and key not in ("spare", "instance")},
                 "launchMode": one.launch_mode,
                 "pricePerHour": one.machine.price,
                 "jobs": one.jobs,

@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import changes
 from rmctl.controllers.runtime.fleet import Fleet, board_of, claim_of, service_of, spare_of
+from rmctl.controllers.supply import Supply
 from rmctl.placement import Amounts, Claim, FleetView, NodeView, in_order, plan
 from rmctl.placement.explain.trace import Summary, summary
 from rmctl.placement.services import Service
@@ -83,8 +84,8 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
     sold_out = tuple(SoldOut(**one) for one in inputs.get("soldOut", ()))
-    spent = inputs.get("spent", 0.0)
-    policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, sold_out=sold_out, spent=spent)
+    supply = Supply(sold_out=sold_out, spent=inputs.get("spent", 0.0))
+    policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
     again = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
     changed = "" if again == decided else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
     if changed:

@@ -23,7 +23,7 @@ def buy_spares(tx: Tx, spares: SparePool, fleet: Fleet, planned: PlannedFleet) -
     market = replace(
         view.market,
         machines=view.market.machines + sum(tier is not None and one.tier == tier.name for one in bought),
-        spent=view.market.spent + planned.price(spares.spec.pool),
+        supply=planned.supply(spares.spec.pool, reader),
     )
     missing = spares.spec.target_count - sum(one.effective for one in view.spares)
     at_once = orders.MOST_ON_THE_WAY - missing  # the plan shows all of them, though they are ordered in parts

@@ -23,6 +23,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.origin import Origin
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
+from rmctl.resources.tier_catalog import TierCatalog
 
 R = TypeVar("R", bound=Resource[Any, Any], contravariant=True)
 V = TypeVar("V")
@@ -103,6 +104,10 @@ class Reader(Protocol):
 
     def preempting(self, pool: str) -> Sequence[Resource[Any, Any]]:
         """The reservations of the pool that ask others to make room for them, the oldest first."""
+        ...
+
+    def catalogs(self, pool: str) -> Mapping[str, TierCatalog]:
+        """What the providers last reported about the pool's elastic tiers, by tier name."""
         ...
 
     def sold_out(self, pool: str) -> Sequence[SoldOut]:

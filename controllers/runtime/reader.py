@@ -24,6 +24,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.origin import Origin
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
+from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, resources
 from rmctl.store.auth import secrets
 from rmctl.store.capacity import device_bookings, ledger, move_slots
@@ -118,6 +119,9 @@ class SnapshotReader:
 
     def preempting(self, pool: str) -> Sequence[Resource[Any, Any]]:
         return self._fleet.preempting(pool)
+
+    def catalogs(self, pool: str) -> Mapping[str, TierCatalog]:
+        return {}
 
     def sold_out(self, pool: str) -> Sequence[SoldOut]:
         return machines.sold_out_places(self._tx, pool)

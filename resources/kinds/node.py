@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -33,6 +34,21 @@ class Taint(Frozen):
     """The tenant, as a reservation's `tenant` names it."""
 
 
+class InstanceDescription(Frozen):
+    """The instance that an elastic tier launches for a node, as the tier described it at that time."""
+
+    shape: InstanceShape
+    """The instance type, with its size and price."""
+    flexible: Bool | None = None
+    """Whether the launch request chooses the size, as with OCI's flexible shapes. Unset if that is unknown."""
+    launch_mode: Literal["on-demand", "spot", "reserved"] = "on-demand"
+    """The tier's `launchMode`."""
+    root_volume: RootVolume | None = None
+    """The tier's `rootVolume`."""
+    machine: Machine = Machine()
+    """The tier's launch settings, with `image` resolved to an ID."""
+
+
 class NodeSpec(Spec):
     """A machine that runs jobs. It either joins with its agent or is launched by an elastic tier."""
 
@@ -50,6 +66,8 @@ class NodeSpec(Spec):
     """The failure domain, for rules such as `sameAz`. Defaults to the zone that the agent reports."""
     subnet: Text | None = None
     """The subnet in which the instance is launched."""
+    instance: InstanceDescription | None = None
+    """What rmctl launched for this node. Set by rmctl."""
     cordoned: Bool = False
     """Schedule no new jobs on the node. Running jobs stay."""
     cordon_reason: Text | None = None

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone
-from rmctl.resources.model import BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
 LEAD_SECONDS = 300.0
@@ -24,6 +24,7 @@ BEATS_WITHIN = 3
 Percentage = Annotated[Number, Field(gt=0, le=1)]
 NO_MACHINE = "machine.image is not set"
 """Why a tier that `lacks_machine` launches nothing."""
+IMAGE_SOURCES = ("image", "stockImage", "launchTemplate")
 TAG_PREFIX = "rmctl:"
 """Of the tags by which machines are found again. Users cannot set them."""
 LEAST_WEIGHT, MOST_WEIGHT = 0.001, 1_000_000
@@ -70,11 +71,47 @@ class RootVolume(Frozen):
     """The provisioned I/O operations per second."""
 
 
+class Install(Frozen):
+    """The rmctl wheel that an instance installs on its first boot."""
+
+    url: Text
+    """The URL of the wheel, which the instance must be able to download."""
+    sha256: Text
+    """The SHA-256 digest of the wheel, in hexadecimal."""
+
+
+class LaunchTemplate(Frozen):
+    """An EC2 launch template."""
+
+    id: Text
+    """The ID of the template, such as `lt-0123456789abcdef0`."""
+    version: Annotated[Int, Field(ge=1)]
+    """The number of the version to launch."""
+
+
 class Machine(Frozen):
     """The launch settings of an elastic tier. Credentials and endpoints belong in the server's settings."""
 
-    image: Text
-    """The ID of the machine image to boot. It must contain rmctl and the agent's systemd unit."""
+    image: Text | None = None
+    """The ID of the machine image to boot. Without `install`, it must contain rmctl and the agent's systemd unit."""
+    stock_image: Text | None = None
+    """A distribution's public image to boot instead of `image`, such as `debian-12`. Requires `install`."""
+    architecture: Literal["x86_64", "arm64"] = "x86_64"
+    """The CPU architecture of `stockImage` and of the types that `instanceTypes` selects."""
+    install: Install | None = None
+    """Install rmctl on the first boot."""
+    containers: Bool = False
+    """Whether instances run container jobs. With `install` an engine is installed; otherwise the image must have
+    one."""
+    setup: Text | None = None
+    """A shell script that runs as root before the agent starts. It is part of the user data, so it must not contain
+    secrets."""
+    labels: dict[Text, Text] = Field(default_factory=dict)
+    """Labels for each node."""
+    launch_template: LaunchTemplate | None = None
+    """A launch template for the settings that have no field here, for `aws` only."""
+    capacity_reservation: Text | None = None
+    """The capacity reservation that `launchMode: reserved` launches into."""
     subnets: tuple[Text, ...] = ()
     """The subnets to launch in. On AWS they are tried in order; on OCI the first is used."""
     security_groups: tuple[Text, ...] = ()
@@ -122,8 +159,13 @@ class Tier(Frozen):
     idle_seconds: Count = 600
     """How long a launched instance may be without jobs before it is terminated. 0 keeps it indefinitely."""
     candidate_instance_types: tuple[InstanceShape, ...] = ()
-    """The instance types to launch, in order of preference: the first that fits the job is used. An elastic tier needs
-    at least one."""
+    """The instance types to launch, with sizes and prices as you declare them. An elastic tier needs these or
+    `instanceTypes`."""
+    instance_types: tuple[Text, ...] = ()
+    """Names or patterns of instance types, such as `m6i.*`. Their sizes and prices come from the provider."""
+    choose: Literal["first", "cheapest"] | None = None
+    """Which of the types that fit a job is launched. Defaults to `cheapest` with `instanceTypes`, otherwise to the
+    `first` listed."""
     machine: Machine | None = None
     """The launch settings, for elastic tiers only. An elastic tier without them launches nothing."""
 
@@ -131,6 +173,20 @@ class Tier(Frozen):
     def lacks_machine(self) -> bool:
         """Whether the tier is elastic but has no image to launch. Nodes that join it themselves still run jobs."""
         return self.scale_out == "elastic" and self.machine is None
+
+    @property
+    def chooses_cheapest(self) -> bool:
+        return self.choose == "cheapest" or (self.choose is None and bool(self.instance_types))
+
+    @property
+    def subnet_places(self) -> tuple[str, ...]:
+        """The subnets that are tried in turn. An OCI subnet spans its region, so there the zones are tried."""
+        return () if self.machine is None or self.kind == "oci" else self.machine.subnets
+
+    @property
+    def places(self) -> tuple[str, ...]:
+        """Where instances can be launched: the subnets, or else the zones; "" leaves the choice to the provider."""
+        return self.subnet_places or self.zones or ("",)
 
     @property
     def lead_seconds(self) -> float:
@@ -491,9 +547,12 @@ def _tier(where: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:
         yield BrokenRule(f"{where}.rootVolume", "only for tiers of kind aws", "rootVolumeNotAws")
     if elastic and kind == "local-servers":
         yield BrokenRule(f"{where}.scaleOut", "local servers cannot be launched; use fixed", "localServersNotElastic")
-    if elastic and tier.get("candidateInstanceTypes") in (None, [], ()):
-        yield BrokenRule(f"{where}.candidateInstanceTypes", "an elastic tier needs at least one", "noInstanceTypes")
+    if elastic and all(tier.get(field) in (None, [], ()) for field in ("candidateInstanceTypes", "instanceTypes")):
+        words = "an elastic tier needs at least one, or instanceTypes"
+        yield BrokenRule(f"{where}.candidateInstanceTypes", words, "noInstanceTypes")
     machine = tier.get("machine")
+    if isinstance(machine, dict) and all(machine.get(field) is None for field in IMAGE_SOURCES):
+        yield BrokenRule(f"{where}.machine.image", "required, unless stockImage or launchTemplate is set")
     tags = machine.get("tags") if isinstance(machine, dict) else None
     for tag in tags if isinstance(tags, dict) else ():
         if str(tag).startswith(TAG_PREFIX):

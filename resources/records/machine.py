@@ -55,7 +55,7 @@ class TierCost:
 
 @dataclass(frozen=True)
 class SoldOut:
-    """A type of machine that a provider does not have in a place, which is a subnet or a zone; "" stands for any."""
+    """An instance type to avoid in a place, which is a subnet or a zone. "" stands for every type, or every place."""
 
     pool: str
     tier: str

@@ -65,7 +65,7 @@ def launches(site: Ec2) -> list[str]:
 
 def boot(fleet: Fleet, user_data: str, *has: str) -> str:
     """Start the agent of a machine as its first boot does. Returns the name of the node. `has` are flags for it."""
-    flags = shlex.split(re.findall("RMCTL_AGENT_FLAGS=(.*)", user_data)[0])
+    flags = shlex.split(re.findall("RMCTL_AGENT_FLAGS=(.*)", user_data)[0].replace(" --metadata ec2", ""))
     token = re.findall("RM_JOIN_TOKEN=(.*)", user_data)[0]
     name = flags[flags.index("--node") + 1]
     fleet.joined(name, token, "--capacity", "2", *(has or ("--no-gpus",)))

@@ -14,6 +14,7 @@ from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts, FreeSlot, Release, Reserve, TakeSlot
 from rmctl.controllers.runtime.fleet import board_of, claim_of, node_of
+from rmctl.controllers.supply import Supply
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -195,8 +196,7 @@ class Stage:
             slots=tuple(self.slots.values()),
             interrupted=self.interrupted,
             scheduling=self.scheduling,
-            sold_out=tuple(self.sold_out),
-            spent=self.spent,
+            supply=Supply(sold_out=tuple(self.sold_out), spent=self.spent),
             urgent=self.urgent,
             abandoned=self.abandoned,
             ending=dict(self.ending),

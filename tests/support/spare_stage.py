@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.spare_pool.controller import SparePoolController, S
 from rmctl.controllers.kinds.spare_pool.orders import Market
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, SpareStatus
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
@@ -65,7 +66,9 @@ class SpareStage:
                 if node.spec.spare is not None
             ],
             images=self.images,
-            market=Market(self._pool(), self.clouds, len(self.machines), self.sold_out, 0.1 * len(self.machines)),
+            market=Market(
+                self._pool(), self.clouds, len(self.machines), Supply({}, self.sold_out, 0.1 * len(self.machines))
+            ),
         )
         resource = self.resource
         decision = SparePoolController().decide(resource, view, Facts(now=self.now))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from rmctl.controllers.instance_description import description_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
@@ -31,12 +32,13 @@ def is_awaited(tx: Tx, node: Node) -> bool:
 
 def steps(tx: Tx, node: Node) -> tuple[Row, ...]:
     """Since when the machine is ordered, and how far it is."""
-    known, tier = node.status.machine, _tier(tx, node)
+    known = node.status.machine
     if known is None:
         return ()
     launch = next((effect for effect in effects.list_of(tx, node.uid) if effect.kind == LAUNCH), None)
-    shapes = () if tier is None else tier.candidate_instance_types
-    price = next((one.price_per_hour for one in shapes if one.instance_type == node.spec.instance_type), None)
+    pool = resources.find(tx, Ref("pool", node.spec.pool))
+    instance = description_of(node, pool.spec if isinstance(pool, Pool) else None)
+    price = None if instance is None else instance.shape.price_per_hour
     place = node.spec.zone or node.spec.subnet or node.spec.region
     machine = f"{node.spec.instance_type} of {node.spec.provider}{f' in {place}' if place else ''}"
     rows = [(str(node.ref), "ordered", _ago(tx, known.ordered_at), f"{machine}, {_price(price)}")]

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
-from rmctl.controllers import machine_orders, placement_requests
+from rmctl.controllers import machine_orders
+from rmctl.controllers.instance_description import planned_shape
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.runtime.fleet import node_of
+from rmctl.controllers.supply import Supply
 from rmctl.placement import Placed, Provision, Request
 from rmctl.placement.claims import granted_devices
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.records.machine import NewMachine, SoldOut
+from rmctl.resources.records.machine import NewMachine
 
 HOUR = 3600.0
 
@@ -44,16 +45,21 @@ def order(
     """
     status = builder.status
     identity = f"{builder.job.uid} {status.run_generation} {status.attempt if attempt is None else attempt}"
-    machine = new_machine(pool, answer, builder.view.sold_out, identity)
+    machine = new_machine(pool, answer, builder.view.supply, identity)
     node = node_of(machine)
     return machine, Placed(machine.node, answer.tier, answer.violated, granted_devices(request, node, binpack=True))
 
 
-def new_machine(pool: Pool, answer: Provision, sold_out: Sequence[SoldOut], identity: str) -> NewMachine:
+def new_machine(pool: Pool, answer: Provision, supply: Supply, identity: str) -> NewMachine:
     """The machine that the placer asks for, in the first place that may have one. Its name follows from `identity`."""
     tier = pool.spec.tier(answer.tier)
     assert tier is not None
-    shape = next(one for one in tier.candidate_instance_types if one.instance_type == answer.shape.instance_type)
-    places = placement_requests.open_places(tier, shape.instance_type, sold_out)
-    allowed = [place for place in places if not answer.zones or place in answer.zones or place not in tier.zones]
-    return machine_orders.new_machine(identity, pool, tier, shape, (allowed or places)[0])
+    shape = next(
+        shape
+        for shape in supply.shapes(tier)
+        if shape.instance_type == answer.shape.instance_type
+        and planned_shape(shape, tier.machine).capacity == answer.shape.capacity
+    )
+    places = supply.open_places(tier, shape.instance_type)
+    allowed = [place for place in places if not answer.zones or supply.zone_of(tier, place) in answer.zones]
+    return machine_orders.new_machine(identity, pool, tier, shape, (allowed or places)[0], supply)

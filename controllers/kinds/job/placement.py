@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import (
     group,
     instances,
@@ -269,8 +270,8 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         **builder.facts.seen,
         **({"scheduling": settings} if settings else {}),
         **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
-        **({"soldOut": [one.__dict__ for one in builder.view.sold_out]} if builder.view.sold_out else {}),
-        **({"spent": builder.view.spent} if builder.view.spent else {}),
+        **({"soldOut": [one.__dict__ for one in builder.view.supply.sold_out]} if builder.view.supply.sold_out else {}),
+        **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
         "status": _remembered(builder.status),
     }
 
@@ -329,7 +330,7 @@ def placement_event(answer: Placed, payload: Mapping[str, object]) -> Event:
 
 def gpu_index(answer: Placed) -> int | None:
     """The position of the first GPU among those of its node."""
-    return next((atom.position for atom in answer.devices if atom.kind == placement_requests.GPU), None)
+    return next((atom.position for atom in answer.devices if atom.kind == GPU), None)
 
 
 def reservation_of(answer: Placed) -> TakenFrom | None:

@@ -14,6 +14,7 @@ from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.filters import DRAINING
 from rmctl.resources import conditions
@@ -30,7 +31,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
-from rmctl.resources.records.machine import SoldOut
 from rmctl.resources.records.move_slot import MoveSlot
 
 START = "StartJob"
@@ -122,10 +122,7 @@ class JobView:
     """The migrations of this job, oldest first."""
     slots: Sequence[MoveSlot] = ()
     """The jobs of its pool and of its bundle that move or wait for their turn, if a migration asks for a move."""
-    sold_out: Sequence[SoldOut] = ()
-    """Places without machines of some type."""
-    spent: float = 0.0
-    """The price per hour of the machines of its pool."""
+    supply: Supply = NO_SUPPLY
     interrupted: frozenset[str] = frozenset()
     """Its nodes whose machines are about to be taken away."""
     urgent: frozenset[str] = frozenset()
@@ -148,9 +145,7 @@ class JobView:
 
     def policy(self, pool: Pool) -> PoolPolicy:
         """The policy by which the job is placed in its pool now."""
-        return placement_requests.policy_of(
-            pool.spec, self.scheduling, archived=pool.deleting, sold_out=self.sold_out, spent=self.spent
-        )
+        return placement_requests.policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=self.supply)
 
     def instance(self, instance: str) -> Instance | None:
         return next((row for row in self.instances if row.id == instance), None)
@@ -173,8 +168,7 @@ def observe(job: Job, reader: Reader) -> JobView:
         address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
         server_started_at=reader.server_started_at,
         siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
-        sold_out=reader.sold_out(job.spec.pool) if reader.scheduling().clouds else (),
-        spent=reader.spent(job.spec.pool) if reader.scheduling().clouds else 0.0,
+        supply=Supply.of(reader, job.spec.pool) if reader.scheduling().clouds else NO_SUPPLY,
         migrations=migrations,
         slots=reader.move_slots(job) if moves else (),
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),

@@ -10,11 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from rmctl.controllers.instance_description import description_of, launch_request, place_of
 from rmctl.controllers.machine_requests import (
     CREDENTIALS_SECONDS,
     ENDED_ANNOTATION,
-    MachineRequest,
-    boot_script,
     launch_effect,
     terminate_effect,
 )
@@ -91,7 +90,13 @@ def assess(
     if node.deleting and not known.problem:
         known = known.model_copy(update={"problem": "the node is being deleted"})
     if run is None:
-        order = None if node.deleting else launch_effect(node.spec.provider, 1, _request(node, tier, agents, region))
+        instance = description_of(node, pool)
+        if instance is None:
+            problem = f"its tier no longer has the instance type {node.spec.instance_type}"
+            failed = known.model_copy(update={"problem": problem})
+            return MachineLife("terminated", failed, ready=_ready("ProvisionFailed", problem))
+        request = launch_request(node, instance, agents, region)
+        order = None if node.deleting else launch_effect(node.spec.provider, 1, request)
         return MachineLife("prospective", known, order=order, ready=_ready("Provisioning", "its machine is ordered"))
     if run.state == "rejected":
         problem = f"{node.spec.provider} refused the machine: {run.error or run.code or 'no reason given'}"
@@ -116,10 +121,9 @@ def _tier_of(node: Node, pool: PoolSpec | None) -> Tier:
 
 
 def shape_of(node: Node, pool: PoolSpec | None) -> InstanceShape | None:
-    """The type of a machine that this server has ordered, as the pool describes it."""
-    tier = None if pool is None else pool.tier(node.spec.tier or "")
-    shapes = () if tier is None or not is_ordered(node) else tier.candidate_instance_types
-    return next((shape for shape in shapes if shape.instance_type == node.spec.instance_type), None)
+    """The type of a machine that this server has ordered, as it was planned."""
+    instance = description_of(node, pool)
+    return None if instance is None else instance.shape
 
 
 def lacking(node: Node, planned: Sequence[Device], found: Sequence[Device], now: float) -> tuple[SoldOut, ...]:
@@ -279,38 +283,13 @@ def next_check(
     return min((at for at in (idle, lost) if at is not None and at > now), default=None)
 
 
-def _request(node: Node, tier: Tier, agents: str, region: str) -> MachineRequest:
-    """Everything that the provider is told, as stored values: a repeated call must send the same."""
-    spec, machine = node.spec, tier.machine
-    shape = next((one for one in tier.candidate_instance_types if one.instance_type == spec.instance_type), None)
-    return MachineRequest(
-        node=node.name,
-        pool=spec.pool,
-        tier=tier.name,
-        region=spec.region or region,
-        zone=spec.zone,
-        subnet=spec.subnet,
-        instance_type=spec.instance_type or "",
-        launch_mode=tier.launch_mode,
-        image="" if machine is None else machine.image,
-        security_groups=() if machine is None else machine.security_groups,
-        instance_profile=None if machine is None else machine.instance_profile,
-        root_volume=tier.root_volume,
-        tags={} if machine is None else machine.tags,
-        vcpus=0 if shape is None or spec.provider != "oci" else int(shape.total_capacity),
-        memory_mib=0 if shape is None or spec.provider != "oci" else shape.memory_mib,
-        user_data=boot_script(node.name, agents),
-    )
-
-
 def _sold_out(node: Node, run: EffectRecord, now: float) -> SoldOut:
     return _place_of(node, now + SOLD_OUT_SECONDS[run.code], run.error or run.code or "", run.code or "")
 
 
 def _place_of(node: Node, until: float, reason: str, code: str = "") -> SoldOut:
     spec = node.spec
-    place = spec.zone or spec.subnet or ""  # one of them alone, but on OCI
-    return SoldOut(spec.pool, spec.tier or "", spec.instance_type or "", place, until, reason, code)
+    return SoldOut(spec.pool, spec.tier or "", spec.instance_type or "", place_of(spec), until, reason, code)
 
 
 def _ready(reason: str, message: str) -> Condition:

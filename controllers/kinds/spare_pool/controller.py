@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.spare_pool.spares import SpareSeen, surplus
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts, RequestDrain, TagSpare, Unconsumed
+from rmctl.controllers.supply import Supply
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -69,8 +70,7 @@ class SparePoolController:
                 machines=sum(
                     tier is not None and node.spec.tier == tier.name and node.spec.provider != "agent" for node in nodes
                 ),
-                sold_out=reader.sold_out(name),
-                spent=reader.spent(name),
+                supply=Supply.of(reader, name),
             ),
             check_seconds=reader.scheduling().spare_seconds,
         )

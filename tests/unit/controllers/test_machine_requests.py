@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.machine_requests import REFUSALS, MachineRequest, boot_script, client_token, launch_effect
+from rmctl.controllers.boot_script import boot_script
+from rmctl.controllers.machine_requests import REFUSALS, MachineRequest, client_token, launch_effect
+from rmctl.resources.kinds.pool import Machine
 
 REQUEST = MachineRequest(
     node="m1", pool="local", tier="cloud", region="eu-central-1", instance_type="m5.large", image="ami-1"
@@ -39,7 +41,7 @@ def test_the_token_changes_with_everything_that_is_sent(fields: dict[str, Any]) 
 
 
 def test_the_boot_script_starts_the_agent_with_the_token() -> None:
-    script = boot_script("m1", "manager.example:7444", ["--zone", "eu-central-1a"])
+    script = boot_script(Machine(), "manager.example:7444", ["--node", "m1", "--zone", "eu-central-1a"])
     assert script.splitlines()[6:9] == [
         "RM_AGENTS=manager.example:7444",
         "RM_JOIN_TOKEN={joinToken}",

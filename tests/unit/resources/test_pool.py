@@ -97,7 +97,7 @@ def test_what_an_elastic_tier_launches_is_one_of_its_types_with_what_that_offers
     assert isinstance(answer, Provision)
     assert (answer.shape.instance_type, answer.shape.capacity) == ("m5.xlarge", Amounts(4000, 4, 16384))
     assert problems(a_tier(candidateInstanceTypes=[])) == {
-        "spec.tiers[0].candidateInstanceTypes": "an elastic tier needs at least one"
+        "spec.tiers[0].candidateInstanceTypes": "an elastic tier needs at least one, or instanceTypes"
     }
     assert problems(a_tier(candidateInstanceTypes=[{"instanceType": "m5.large"}])) == {
         "spec.tiers[0].candidateInstanceTypes[0].totalCapacity": "required",

@@ -1,0 +1,106 @@
+"""The one description of a cloud instance, and what derives from it.
+
+The description is stored in the node's spec when the launch is decided. The shape that the scheduler plans with, the
+launch request and the agent's flags are functions of it, so the node that boots is the node that was planned.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.boot_script import boot_script
+from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.supply import NO_CATALOG, NO_SUPPLY
+from rmctl.placement import CONTAINER, Amounts, Atom, Shape, capability_labels, driver_label, node_devices
+from rmctl.resources.devices import Device
+from rmctl.resources.kinds.job_entry import WHOLE_GPU
+from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
+from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
+from rmctl.resources.records.machine import planned_gpus
+from rmctl.resources.tier_catalog import TierCatalog
+
+GPU = "gpu"
+PROCESS = "process"
+"""The driver that starts commands, which every agent has."""
+NO_SETTINGS = Machine()
+
+
+def describe(tier: Tier, shape: InstanceShape, catalog: TierCatalog = NO_CATALOG) -> InstanceDescription:
+    machine = tier.machine or NO_SETTINGS
+    offering = catalog.offering(shape.instance_type)
+    return InstanceDescription(
+        shape=shape,
+        flexible=None if offering is None else offering.flexible,
+        launch_mode=tier.launch_mode,
+        root_volume=tier.root_volume,
+        machine=machine.model_copy(update={"image": catalog.image}) if catalog.image else machine,
+    )
+
+
+def description_of(node: Node, pool: PoolSpec | None) -> InstanceDescription | None:
+    """None for a node that joined on its own. A node from an earlier release is described by its tier, if possible."""
+    if node.spec.provider == "agent" or node.spec.instance is not None:
+        return node.spec.instance
+    tier = None if pool is None else pool.tier(node.spec.tier or "")
+    shape = None if tier is None else NO_SUPPLY.shape(tier, node.spec.instance_type or "")
+    return None if tier is None or shape is None else describe(tier, shape)
+
+
+def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
+    """An empty instance as the scheduler sees it."""
+    machine = machine or NO_SETTINGS
+    capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
+    drivers = (PROCESS, CONTAINER) if machine.containers else (PROCESS,)
+    reported = dict.fromkeys((*capability_labels(shape.capabilities), *map(driver_label, drivers)), "1")
+    atoms = [
+        Atom(gpu.id, GPU, tuple(gpu.attributes.items()), position=position)
+        for position, gpu in enumerate(planned_devices(shape))
+    ]
+    board = node_devices(atoms) if atoms else None
+    return Shape(shape.instance_type, capacity, {**machine.labels, **reported}, board=board)
+
+
+def planned_devices(shape: InstanceShape) -> tuple[Device, ...]:
+    return planned_gpus([gpu.model for gpu in shape.gpus for _ in range(gpu.count)])
+
+
+def place_of(spec: NodeSpec) -> str:
+    """The entry of `Tier.places` in which the instance is launched."""
+    return (spec.zone if spec.provider == "oci" else spec.subnet or spec.zone) or ""
+
+
+def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
+    """The options of `rmctl agent` with which the instance reports what was planned."""
+    flags = ["--node", node.name]
+    if node.spec.zone:
+        flags += ["--zone", node.spec.zone]
+    for capability in instance.shape.capabilities:
+        if capability != WHOLE_GPU:
+            flags += ["--capability", capability]
+    for key, value in sorted(instance.machine.labels.items()):
+        flags += ["--label", f"{key}={value}"]
+    if node.spec.provider == "aws":
+        flags += ["--metadata", "ec2"]
+    return tuple(flags)
+
+
+def launch_request(node: Node, instance: InstanceDescription, server: str, default_region: str) -> MachineRequest:
+    """Everything that the provider is told. `server` is the address to which the agent connects."""
+    spec, machine, shape = node.spec, instance.machine, instance.shape
+    sized = spec.provider == "oci"
+    return MachineRequest(
+        node=node.name,
+        pool=spec.pool,
+        tier=spec.tier or "",
+        region=spec.region or default_region,
+        zone=spec.zone,
+        subnet=spec.subnet,
+        instance_type=shape.instance_type,
+        launch_mode=instance.launch_mode,
+        image=machine.image or "",
+        security_groups=machine.security_groups,
+        instance_profile=machine.instance_profile,
+        root_volume=instance.root_volume,
+        tags=machine.tags,
+        vcpus=int(shape.total_capacity) if sized else 0,
+        memory_mib=shape.memory_mib if sized else 0,
+        user_data=boot_script(machine, server, agent_flags(node, instance)),
+    )
