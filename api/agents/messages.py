@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
@@ -41,7 +41,11 @@ from rmctl.store.maintenance.epochs import Epoch
 MAX_TAIL_BYTES = 64 * 1024
 MAX_INSTANCES = 10_000
 MAX_LABELS = 64
-NOTICE_KINDS = {"spotInterruption": "spot-interruption", "rebalanceRecommendation": "rebalance"}
+NOTICES: Mapping[str, Document] = {
+    "spotInterruption": {"kind": "spot-interruption"},
+    "scheduledMaintenance": {"kind": "spot-interruption", "reason": "scheduled maintenance"},
+    "rebalanceRecommendation": {"kind": "rebalance"},
+}
 
 
 class Malformed(Exception):
@@ -159,10 +163,9 @@ def parse_log_tail(message: wire.LogTail, now: float) -> LogTail:
 
 def parse_notice(message: wire.Notice) -> Document | None:
     """The spec of the interruption; None for a kind that this server does not know. Times of 0 are not set."""
-    kind = NOTICE_KINDS.get(message.kind)
-    if kind is None:
+    if message.kind not in NOTICES:
         return None
-    document: Document = {"kind": kind, "source": "agent"}
+    document: Document = {**NOTICES[message.kind], "source": "agent"}
     for key, name, at in (("deadline", "deadline", message.deadline), ("at", "noticedAt", message.at)):
         try:
             document |= {name: rfc3339(instant(at))} if at else {}
