@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -22,6 +24,8 @@ from rmctl.resources.instants import timestamp
 EC2 = "ec2"
 """Stands for the address that the metadata service has on every EC2 instance."""
 EC2_ADDRESS = "http://169.254.169.254"
+ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
+"""Overrides that address, as it does in AWS's SDKs."""
 POLL_SECONDS = 5.0
 ANSWER_SECONDS = 2.0
 TOKEN_SECONDS = 21_600
@@ -30,7 +34,11 @@ TOKEN = "/latest/api/token"  # noqa: S105 (a path)
 TOKEN_HEADER = "X-aws-ec2-metadata-token"  # noqa: S105 (a name)
 SPOT = "/latest/meta-data/spot/instance-action"
 REBALANCE = "/latest/meta-data/events/recommendations/rebalance"
-MAX_BYTES = 4096
+MAINTENANCE = "/latest/meta-data/events/maintenance/scheduled"
+DISRUPTIVE_EVENTS = ("instance-retirement", "instance-stop", "instance-reboot", "system-reboot")
+MAINTENANCE_LEAD_SECONDS = 3600.0
+"""Events are scheduled days ahead. An earlier drain would leave a paid instance empty, perhaps for a canceled event."""
+MAX_BYTES = 16_384
 OK, UNAUTHORIZED, NOT_FOUND = 200, 401, 404
 
 log = structlog.get_logger()
@@ -45,15 +53,18 @@ class Address(NamedTuple):
     port: int
 
 
-def parse_address(text: str) -> Address:
+def parse_address(text: str, environment: Mapping[str, str] = os.environ) -> Address:
     """Parse `ec2` or `http://HOST[:PORT]`. Raises SettingsRefused."""
+    url = (environment.get(ENDPOINT_VARIABLE) or EC2_ADDRESS) if text == EC2 else text
     try:
-        parts = urlsplit(EC2_ADDRESS if text == EC2 else text)
+        parts = urlsplit(url)
         port = parts.port or 80
     except ValueError:
         parts, port = urlsplit(""), 0
     plain = parts.path in ("", "/") and not (parts.query or parts.fragment or parts.username)
     if parts.scheme != "http" or not parts.hostname or not plain:
+        if text == EC2:
+            raise SettingsRefused(f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "{url}"')
         raise SettingsRefused(f'--metadata: "{text}" is neither {EC2} nor http://HOST[:PORT]')
     return Address(parts.hostname, port)
 
@@ -70,14 +81,28 @@ class MetadataService:
         self._token = ""
 
     async def find_notice(self) -> wire.Notice | None:
-        """The present notice; an interruption goes before a recommendation to leave. Raises Unreadable."""
+        """The most urgent notice: a spot interruption, then maintenance, then a recommendation. Raises Unreadable."""
         action = await self._get(SPOT)
         if action is not None:
             return wire.Notice(kind="spotInterruption", deadline=_time(SPOT, action, "time"), at=self._now())
-        advice = await self._get(REBALANCE)
-        if advice is not None:
-            return wire.Notice(kind="rebalanceRecommendation", at=_time(REBALANCE, advice, "noticeTime"))
-        return None
+        try:
+            maintenance = await self._find_maintenance()
+        except Unreadable:
+            if (recommendation := await self._find_recommendation()) is None:
+                raise
+            return recommendation
+        return maintenance if maintenance is not None else await self._find_recommendation()
+
+    async def _find_maintenance(self) -> wire.Notice | None:
+        body, now = await self._get(MAINTENANCE), self._now()
+        deadline = _maintenance_deadline(body, now) if body else None
+        return None if deadline is None else wire.Notice(kind="scheduledMaintenance", deadline=deadline, at=now)
+
+    async def _find_recommendation(self) -> wire.Notice | None:
+        body = await self._get(REBALANCE)
+        if body is None:
+            return None
+        return wire.Notice(kind="rebalanceRecommendation", at=_time(REBALANCE, body, "noticeTime"))
 
     async def _get(self, path: str) -> bytes | None:
         """None if there is nothing at this path. An expired token is replaced once."""
@@ -136,6 +161,25 @@ def _time(path: str, body: bytes, field: str) -> float:
         return timestamp(json.loads(body)[field])
     except (ValueError, LookupError, TypeError, RecursionError):
         raise Unreadable(f"{path} answers without a valid {field}") from None
+
+
+def _maintenance_deadline(body: bytes, now: float) -> float | None:
+    """The deadline of the next event that stops or reboots the instance within the lead time. Raises Unreadable.
+
+    Once an event's window has opened, the deadline is the window's end, which keeps the node cordoned until then.
+    """
+    deadlines = []
+    try:
+        for event in json.loads(body):
+            if event["State"] == "active" and event["Code"] in DISRUPTIVE_EVENTS:
+                start = parsedate_to_datetime(event["NotBefore"]).timestamp()
+                if start <= now and event.get("NotAfter"):
+                    deadlines.append(parsedate_to_datetime(event["NotAfter"]).timestamp())
+                elif start <= now + MAINTENANCE_LEAD_SECONDS:
+                    deadlines.append(start)
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
+        raise Unreadable(f"{MAINTENANCE} answers without a valid list of events") from None
+    return min(deadlines, default=None)
 
 
 class NoticeWatch:

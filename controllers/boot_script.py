@@ -1,28 +1,153 @@
-"""The user data of a launched instance: a shell script that starts the agent on the first boot."""
+"""The user data of a launched instance: a shell script that sets it up and starts the agent on the first boot.
+
+Only the variables at the top depend on the tier. The steps below them are constant, so no value is ever parsed as
+shell code. `resources/kinds/boot_rules.py` reserves space for the steps within the provider's size limit.
+"""
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Sequence
 
 from rmctl.controllers.machine_requests import JOIN_TOKEN
 from rmctl.resources.kinds.pool import Machine
 
+# cloud-init copies a script's output to the console. `set -x` would put the join token there.
+PRELUDE = r"""
+env_file=/etc/rmctl/agent.env
+step=starting
+begin() { step=$1; echo "rmctl: $step"; }
+fail() { step="$step: $1"; exit 1; }
+finish() {
+    status=$?
+    [ "$status" = 0 ] || echo "rmctl: boot failed while $step" >&2
+    rm -rf "$scratch"
+    exit "$status"
+}
+umask 022
+scratch=$(mktemp -d)
+trap finish EXIT
+mkdir -p /etc/rmctl
+(umask 077; touch "$env_file")
+# An image that was made from a launched instance still has that instance's settings.
+sed -i -e '/^# BEGIN launch settings/,/^# END launch settings/d' "$env_file"
+# The last line may lack its newline, and `setup` may append to the file.
+echo >>"$env_file"
+"""
+
+INSTALL = r"""
+retry() {
+    for delay in 2 4 8 16 32; do
+        "$@" && return
+        echo "rmctl: retrying in ${delay}s"
+        sleep "$delay"
+    done
+    "$@" || fail "6 attempts failed"
+}
+apt_install() {
+    apt-get -qq update || :
+    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=60 --no-install-recommends install "$@" >/dev/null
+}
+pip_install() { /opt/rmctl/bin/pip install -q --disable-pip-version-check --no-cache-dir --no-deps "$@"; }
+
+begin "checking the image"
+command -v apt-get >/dev/null || fail "machine.install requires Debian or Ubuntu"
+python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "rmctl requires Python 3.11 or newer"
+
+begin "installing system packages"
+retry apt_install ca-certificates curl python3-venv
+
+begin "downloading machine.install.url"
+retry curl -fsSL --globoff --connect-timeout 10 --max-time 120 -o "$scratch/download" --url "$wheel_url"
+
+begin "verifying the wheel"
+digest=$(sha256sum <"$scratch/download" | cut -d ' ' -f 1)
+[ "$digest" = "$wheel_sha256" ] || fail "its SHA-256 is $digest, but machine.install.sha256 is $wheel_sha256"
+# pip requires a wheel's proper file name, which the URL may not have.
+release=$(python3 -m zipfile -l "$scratch/download" 2>/dev/null |
+    sed -n 's|^\(rmctl_fleet-[^/]*\)\.data/data/share/rmctl/requirements\.lock .*|\1|p')
+[ -n "$release" ] || fail "it is not an rmctl-fleet wheel with a lock file"
+wheel=$scratch/$release-py3-none-any.whl
+mv "$scratch/download" "$wheel"
+
+begin "installing rmctl"
+python3 -m venv /opt/rmctl
+pip_install --no-index --force-reinstall "$wheel"
+retry pip_install --require-hashes --only-binary :all: -r /opt/rmctl/share/rmctl/requirements.lock
+ln -sf /opt/rmctl/bin/rmctl /usr/local/bin/rmctl
+
+begin "adding the agent's user and units"
+id rmctl-agent >/dev/null 2>&1 ||
+    useradd --system --home-dir /var/lib/rmctl-agent-home --shell /usr/sbin/nologin rmctl-agent
+install -d -m 700 -o rmctl-agent -g rmctl-agent /var/lib/rmctl-agent-home
+cp -r /opt/rmctl/share/rmctl/systemd/rmctl-agent.* /opt/rmctl/share/rmctl/systemd/rmctl-jobs.* /etc/systemd/system/
+systemctl daemon-reload
+"""
+
+ENGINE = r"""
+begin "installing Docker"
+command -v dockerd >/dev/null || retry apt_install docker.io apparmor
+# Debian 13 packages the client separately.
+command -v docker >/dev/null || retry apt_install docker-cli
+usermod -aG docker rmctl-agent
+systemctl enable --now docker
+"""
+
+SETUP = r"""
+begin "running machine.setup"
+# Not in $scratch: /tmp may be mounted noexec.
+(umask 077; printf '%s\n' "$setup" >/etc/rmctl/setup)
+chmod 700 /etc/rmctl/setup
+HOME=${HOME:-/root} /etc/rmctl/setup </dev/null || fail "it exited with status $?"
+"""
+
+# systemd uses only the last assignment of a variable, so the final line repeats the flags of all earlier ones.
+START = r"""
+begin "starting the agent"
+chmod 600 "$env_file"
+printf '\n# BEGIN launch settings%s' "$settings" >>"$env_file"
+flags=$(sed -E -e '/^\s*[#;]/d' -e ':join' -e '/(^|[^\\])(\\\\)*\\$/{N;s/\\\n//;b join' -e '}' "$env_file" |
+    sed -nE 's/^\s*RMCTL_AGENT_FLAGS\s*=\s*//p' | sed -E "s/^([\"'])(.*)\1\s*\$/\2/" | tr '\r\n' '  ')
+address=$(hostname -I | cut -d ' ' -f 1)
+[ -n "$address" ] || fail "the instance has no IP address"
+printf '%s=%s--address %s\n# END launch settings\n' RMCTL_AGENT_FLAGS "$flags" "$address" >>"$env_file"
+systemctl enable --now rmctl-agent
+
+begin "waiting for the agent to join"
+agent_log() { journalctl -q -b -u rmctl-agent -o cat "$@"; }
+for _ in $(seq 60); do
+    if agent_log | grep -q '^rmctl agent ready'; then
+        echo "rmctl: the agent has joined"
+        exit 0
+    fi
+    sleep 2
+done
+agent_log -n 5
+fail "it has not joined after 2 minutes, and is still trying"
+"""
+
 
 def boot_script(machine: Machine, server: str, flags: Sequence[str]) -> str:
-    """`flags` are options of `rmctl agent`, without spaces: the systemd unit splits them there."""
-    options = " ".join(flags)
-    lines = (f"RM_AGENTS={server}", f"RM_JOIN_TOKEN={JOIN_TOKEN}", f"RMCTL_AGENT_FLAGS={options} --address $address")
-    return "\n".join(
-        (
-            "#!/bin/sh",
-            "set -eu",
-            "umask 077",
-            "address=$(hostname -I | cut -d ' ' -f 1)",
-            "mkdir -p /etc/rmctl",
-            "cat >/etc/rmctl/agent.env <<END",
-            *lines,
-            "END",
-            "systemctl enable --now rmctl-agent",
-            "",
-        )
-    )
+    """`flags` are the arguments of `rmctl agent`. They override the same flags from the image and from `setup`."""
+    variables = {"settings": _settings(server, flags)}
+    steps = [PRELUDE]
+    if machine.install is not None:
+        variables |= {"wheel_url": machine.install.url, "wheel_sha256": machine.install.sha256.lower()}
+        steps += [INSTALL, ENGINE] if machine.containers else [INSTALL]
+    if machine.setup:
+        variables["setup"] = machine.setup if machine.setup.startswith("#!") else f"#!/bin/sh -e\n{machine.setup}"
+        steps.append(SETUP)
+    assignments = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return "".join(("#!/bin/sh\nset -eu\n", assignments, *steps, START))
+
+
+def _settings(server: str, flags: Sequence[str]) -> str:
+    """Lines for the agent's environment file. systemd unescapes a value once, and again when it splits the flags."""
+    arguments = " ".join(_escape(_escape(flag)) for flag in flags)
+    return f"\nRM_AGENTS={_escape(server)}\nRM_JOIN_TOKEN={JOIN_TOKEN}\nRMCTL_AGENT_FLAGS={arguments}\n"
+
+
+def _escape(text: str) -> str:
+    """An environment file cannot escape a line break, so all whitespace becomes a space."""
+    return re.sub(r"""[\\"' ]""", r"\\\g<0>", re.sub(r"\s", " ", text))

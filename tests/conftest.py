@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import signal
+import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -23,6 +25,11 @@ settings.load_profile("rmctl")
 # structlog's default renders every logged exception with rich, which takes up to two seconds.
 structlog.configure([*structlog.get_config()["processors"][:-1], ConsoleRenderer(exception_formatter=plain_traceback)])
 os.environ["DOCKER_HOST"] = "none"  # agents use a container engine only if a test has started one for them
+# `--metadata ec2` must never reach the real service. Unless a test starts its own, this port refuses the connection.
+NO_METADATA_SERVICE = socket.socket()
+NO_METADATA_SERVICE.bind(("127.0.0.1", 0))
+atexit.register(NO_METADATA_SERVICE.close)
+os.environ["AWS_EC2_METADATA_SERVICE_ENDPOINT"] = f"http://127.0.0.1:{NO_METADATA_SERVICE.getsockname()[1]}"
 signal.signal(signal.SIGINT, signal.default_int_handler)  # in the background of a shell, children would ignore it
 GOLDEN = Path(__file__).parent / "golden"
 

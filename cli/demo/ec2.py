@@ -8,9 +8,12 @@ import re
 import shlex
 import threading
 import time
+from contextlib import ExitStack
 from http.client import HTTPConnection
 from typing import Any, NamedTuple
 
+from rmctl.agent.notices import ENDPOINT_VARIABLE
+from rmctl.cli.demo.metadata import MetadataServer
 from rmctl.cli.demo.processes import Processes
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import say
@@ -34,9 +37,11 @@ class FirstBoot(NamedTuple):
 
 def read_user_data(text: str) -> FirstBoot:
     """The agent that `boot_script` of `controllers/boot_script.py` starts, with an address of this machine."""
-    found = dict(re.findall(r"^(RM_AGENTS|RM_JOIN_TOKEN|RMCTL_AGENT_FLAGS)=(.*)$", text, re.MULTILINE))
-    flags = shlex.split(found.pop("RMCTL_AGENT_FLAGS").replace("$address", "127.0.0.1").replace(" --metadata ec2", ""))
-    return FirstBoot(flags[flags.index("--node") + 1], tuple(flags), found)
+    settings = next(word for word in shlex.shlex(text, posix=True, punctuation_chars=True) if "RM_AGENTS=" in word)
+    lines = (line.partition("=") for line in settings.splitlines()[1:])
+    environment = {name: re.sub(r"\\(.)", r"\1", value) for name, _, value in lines}
+    flags = (*shlex.split(environment.pop("RMCTL_AGENT_FLAGS")), "--address", "127.0.0.1")
+    return FirstBoot(flags[flags.index("--node") + 1], flags, environment)
 
 
 class Ec2:
@@ -53,6 +58,8 @@ class Ec2:
         self._processes = processes
         self._backend: Any = ec2_backends[ACCOUNT][REGION]
         self._server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+        self._cleanup = ExitStack()
+        self._metadata_url = ""
         self._stopping = threading.Event()
         self._follower = threading.Thread(target=self._follow, daemon=True)
 
@@ -64,6 +71,7 @@ class Ec2:
         first.request("POST", "/", "Action=DescribeInstances&Version=2016-11-15", {"Authorization": AUTHORIZATION})
         first.getresponse().read()
         first.close()
+        self._metadata_url = self._cleanup.enter_context(MetadataServer().serving()).url
         self._follower.start()
         return f"http://{host}:{port}"
 
@@ -72,6 +80,7 @@ class Ec2:
         if self._follower.is_alive():
             self._follower.join()
             self._server.stop()
+        self._cleanup.close()
 
     def _follow(self) -> None:
         """Boot the instances that were launched, and switch off those that were terminated."""
@@ -93,8 +102,9 @@ class Ec2:
         if not instance.user_data:
             return None
         boot = read_user_data(base64.b64decode(str(instance.user_data)).decode())
+        environment = {**boot.environment, ENDPOINT_VARIABLE: self._metadata_url}
         try:
-            self._processes.start_node(boot.node, (*boot.flags, "--capacity", "2", "--no-gpus"), boot.environment)
+            self._processes.start_node(boot.node, (*boot.flags, "--capacity", "2", "--no-gpus"), environment)
         except CliError as error:
             say(f"{instance.id} did not boot: {error}")
             return None

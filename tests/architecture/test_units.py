@@ -105,7 +105,7 @@ def test_the_page_creates_the_environment_file_of_a_unit(name: str) -> None:
 
 def test_the_wheel_puts_them_where_the_page_says() -> None:
     shared = project()["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
-    assert shared == {"cli/units": "share/rmctl/systemd"}
+    assert shared == {"cli/units": "share/rmctl/systemd", "requirements.lock": "share/rmctl/requirements.lock"}
     assert "share/rmctl/systemd" in PAGE
 
 

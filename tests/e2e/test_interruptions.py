@@ -99,6 +99,15 @@ def test_jobs_leave_a_machine_before_it_is_taken_away(fleet: Fleet, service: Met
     assert {job: restarts(fleet, job) for job in ("big", "j1")} == {"big": (0, 1), "j1": (0, 0)}
 
 
+def test_scheduled_maintenance_drains_the_node(fleet: Fleet, service: MetadataServer) -> None:
+    window = {"NotBefore": "21 Jan 2019 09:00:43 GMT", "NotAfter": "1 Jan 2100 00:00:00 GMT"}
+    service.schedule({"Code": "system-reboot", **window})
+    fleet.agent("a", "--capacity", "1", "--metadata", service.url)
+    until(lambda: fleet.rmctl("get", "drain/a").code == 0)
+    notice = read(fleet, "interruption/a")["spec"]
+    assert (notice["reason"], notice["deadline"]) == ("scheduled maintenance", "2100-01-01T00:00:00Z")
+
+
 @pytest.mark.req("F294")
 def test_a_notice_that_does_not_come_true_lapses(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")

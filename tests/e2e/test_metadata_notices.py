@@ -9,7 +9,16 @@ import pytest
 from structlog.testing import capture_logs
 
 from rmctl.agent.errors import SettingsRefused
-from rmctl.agent.notices import REBALANCE, SPOT, TOKEN, MetadataService, NoticeWatch, parse_address
+from rmctl.agent.notices import (
+    ENDPOINT_VARIABLE,
+    MAINTENANCE,
+    REBALANCE,
+    SPOT,
+    TOKEN,
+    MetadataService,
+    NoticeWatch,
+    parse_address,
+)
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.instants import instant
 from tests.support.metadata_service import MetadataServer, metadata_service
@@ -28,7 +37,8 @@ def server() -> Iterator[MetadataServer]:
 class Watched:
     def __init__(self, server: MetadataServer, **options: Any) -> None:
         self.reported: list[wire.Notice] = []
-        service = MetadataService(parse_address(server.url), now=lambda: NOW, **options)
+        self.now = NOW
+        service = MetadataService(parse_address(server.url), now=lambda: self.now, **options)
         self._watch = NoticeWatch(service, self.reported.append)
 
     async def check(self) -> list[str]:
@@ -57,6 +67,65 @@ async def test_each_notice_is_reported_once_and_an_interruption_goes_before_a_re
     ]
 
 
+@pytest.mark.parametrize("code", ["instance-retirement", "instance-stop", "instance-reboot", "system-reboot"])
+async def test_maintenance_is_reported_an_hour_ahead_and_until_its_window_closes(server: MetadataServer, code: str):
+    server.schedule(
+        {"Code": code, "NotBefore": "9 Jan 2027 09:00:00 GMT"},
+        {"Code": code, "NotBefore": "23 Dec 2026 10:00:00 GMT", "NotAfter": "23 Dec 2026 10:05:00 GMT"},
+    )
+    on, start = Watched(server), instant(AT)
+    for on.now in (start - 3601, start - 3600, start - 1, start, start + 3600):
+        assert await on.check() == []
+    assert on.reported == [
+        wire.Notice(kind="scheduledMaintenance", deadline=start, at=start - 3600),
+        wire.Notice(kind="scheduledMaintenance", deadline=instant(LATER), at=start),
+    ]
+
+
+@pytest.mark.parametrize("change", [{"Code": "system-maintenance"}, {"State": "canceled"}, {"State": "completed"}])
+async def test_an_event_that_leaves_the_instance_running_is_ignored(server: MetadataServer, change: dict[str, str]):
+    server.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT", **change})
+    on = Watched(server)
+    assert (await on.check(), on.reported) == ([], [])
+
+
+async def test_maintenance_ranks_between_a_recommendation_and_a_spot_interruption(server: MetadataServer):
+    on = Watched(server)
+    server.advise(AT)
+    await on.check()
+    server.schedule({"Code": "instance-stop", "NotBefore": "1 Jan 1970 00:20:00 GMT"})
+    await on.check()
+    server.interrupt(AT)
+    await on.check()
+    kinds = ["rebalanceRecommendation", "scheduledMaintenance", "spotInterruption"]
+    assert [notice.kind for notice in on.reported] == kinds
+
+
+@pytest.mark.parametrize(
+    "body", [b"<html>", b"null", b"[5]", b"[{}]", b'[{"State": "active", "Code": "instance-stop", "NotBefore": 5}]']
+)
+async def test_malformed_events_are_logged_and_hide_no_recommendation(server: MetadataServer, body: bytes):
+    server.pages[MAINTENANCE] = body
+    on = Watched(server)
+    assert (await on.check(), on.reported) == ([f"{MAINTENANCE} answers without a valid list of events"], [])
+    server.advise(AT)
+    await on.check()
+    assert [notice.kind for notice in on.reported] == ["rebalanceRecommendation"]
+
+
+async def test_the_standard_variable_replaces_the_address_of_ec2_only():
+    environment = {ENDPOINT_VARIABLE: "http://127.0.0.1:1338/"}
+    assert parse_address("ec2", environment) == ("127.0.0.1", 1338)
+    assert parse_address("http://127.0.0.2", environment) == ("127.0.0.2", 80)
+    with pytest.raises(SettingsRefused) as refusal:
+        parse_address("ec2", {ENDPOINT_VARIABLE: "127.0.0.1"})
+    assert str(refusal.value) == f'{ENDPOINT_VARIABLE}: expected http://HOST[:PORT], got "127.0.0.1"'
+
+
+async def test_the_test_suite_points_ec2_to_loopback():
+    assert parse_address("ec2").host == "127.0.0.1"
+
+
 async def test_one_token_serves_until_it_ends(server: MetadataServer):
     on = Watched(server)
     await on.check()
@@ -64,7 +133,7 @@ async def test_one_token_serves_until_it_ends(server: MetadataServer):
     server.tokens.clear()
     server.interrupt(AT)
     assert await on.check() == []
-    rounds = [f"GET {SPOT}", f"GET {REBALANCE}"]
+    rounds = [f"GET {SPOT}", f"GET {MAINTENANCE}", f"GET {REBALANCE}"]
     assert server.requests == [f"PUT {TOKEN}", *rounds, *rounds, f"GET {SPOT}", f"PUT {TOKEN}", f"GET {SPOT}"]
     assert len(on.reported) == 1
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.commit import COMMIT_FILE, find_commit
+from rmctl.resources.version import VERSION
 from tests.architecture.tree import ROOT
 from tests.support.demo import run_once
 
@@ -75,6 +76,11 @@ def test_the_wheel_carries_all_that_a_server_reads(wheel: Path) -> None:
 
 def test_the_wheel_records_its_commit(wheel: Path) -> None:
     assert zipfile.ZipFile(wheel).read(f"rmctl/{COMMIT_FILE}").decode() == f"{find_commit()}\n"
+
+
+def test_the_wheel_carries_its_lock_where_the_boot_script_looks(wheel: Path) -> None:
+    lock = zipfile.ZipFile(wheel).read(f"rmctl_fleet-{VERSION}.data/data/share/rmctl/requirements.lock")
+    assert (wheel.name, lock) == (f"rmctl_fleet-{VERSION}-py3-none-any.whl", (ROOT / "requirements.lock").read_bytes())
 
 
 def test_the_wheel_runs_the_examples(wheel: Path, project: Path, golden: Callable[[str, str], None]) -> None:

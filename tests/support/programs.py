@@ -26,6 +26,7 @@ PROGRAMS = {
     "cc": Program("gcc libc6-dev"),
     "chromium": Program("chromium"),
     "cni": Program("containernetworking-plugins", "lib/cni/portmap", "portmap"),
+    "curl": Program("curl"),
     "docker-registry": Program("docker-registry"),
     "git": Program("git"),
     "haproxy": Program("haproxy", "sbin/haproxy"),

@@ -1,0 +1,81 @@
+"""Rules for the launch settings that become part of an instance's user data."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from urllib.parse import urlsplit
+
+from rmctl.resources.kinds.pool import Install, Machine, Tier
+from rmctl.resources.model import Finding, quoted
+
+TOKEN_PLACEHOLDER = "{joinToken}"  # noqa: S105 (a placeholder)
+"""The driver replaces it throughout the user data."""
+MAX_USER_DATA_BYTES = 16_384
+"""EC2's limit, before base64. OCI's is higher."""
+RESERVED_BYTES = 6144
+"""For the boot script's own text, the node's name and zone, the server's address and the join token."""
+SHA256 = re.compile("[0-9a-fA-F]{64}")
+
+
+def boot_findings(tier: Tier) -> Iterator[Finding]:
+    machine = tier.machine
+    if machine is None:
+        return
+    if machine.install is not None:
+        yield from _install(machine.install)
+    if machine.setup is not None:
+        yield from _setup(machine.setup)
+    size = RESERVED_BYTES + _tier_bytes(tier, machine)
+    if size > MAX_USER_DATA_BYTES:
+        message = (
+            f"the user data would take up to {size} bytes, but the limit is {MAX_USER_DATA_BYTES}: "
+            "shorten setup, for example by downloading a script, or use fewer labels"
+        )
+        yield Finding("machine.setup" if machine.setup else "machine", size, message, "userDataTooLarge")
+
+
+def _install(install: Install) -> Iterator[Finding]:
+    problem = _url_problem(install.url)
+    if problem is not None:
+        yield Finding("machine.install.url", install.url, problem)
+    if not SHA256.fullmatch(install.sha256):
+        message = f"expected 64 hexadecimal digits, as sha256sum prints them, got {quoted(install.sha256)}"
+        yield Finding("machine.install.sha256", install.sha256, message)
+
+
+def _url_problem(url: str) -> str | None:
+    malformed = f"expected an http:// or https:// URL without spaces, got {quoted(url)}"
+    try:
+        parts = urlsplit(url)
+        if parts.username is not None:
+            return "must not contain a user name or password: every process on the instance can read the user data"
+        if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0:
+            return malformed
+    except ValueError:
+        return malformed
+    return malformed if " " in url or not url.isprintable() else _placeholder_problem(url)
+
+
+def _setup(setup: str) -> Iterator[Finding]:
+    problem = "must not contain a NUL character" if "\0" in setup else _placeholder_problem(setup)
+    if problem is not None:
+        yield Finding("machine.setup", setup, problem)
+
+
+def _placeholder_problem(text: str) -> str | None:
+    if TOKEN_PLACEHOLDER in text:
+        return f"must not contain {TOKEN_PLACEHOLDER}, which is replaced with the join token"
+    return None
+
+
+def _tier_bytes(tier: Tier, machine: Machine) -> int:
+    """The tier's share of the user data, for the instance type with the longest list of capabilities."""
+    texts = (machine.setup or "", machine.install.url if machine.install else "")
+    labels = sum(len(f" --label {key}={value}") for key, value in machine.labels.items())
+    capabilities = (
+        sum(len(f" --capability {name}") for name in shape.capabilities) for shape in tier.candidate_instance_types
+    )
+    scripts = sum(len(shlex.quote(text).encode(errors="replace")) for text in texts)
+    return scripts + labels + max(capabilities, default=0)

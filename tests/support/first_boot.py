@@ -1,0 +1,65 @@
+"""Runs user data with a real shell, in a directory that stands in for the instance's file system.
+
+The programs that would change this machine only record their calls.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+RECORDED = ("apt-get", "install", "sleep", "systemctl", "useradd", "usermod")
+REAL = "cat chmod cp curl cut grep ln mkdir mktemp mv rm sed seq sha256sum touch tr".split()
+SYSTEM_PATHS = re.compile(r"/(?:etc/rmctl|etc/systemd|opt/rmctl|usr/local/bin)\b")
+
+
+class Instance:
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.env_file = root / "etc/rmctl/agent.env"
+        self.environment = {"PATH": str(root / "bin"), "TMPDIR": str(root / "tmp")}
+        for directory in ("bin", "tmp", "etc/rmctl", "etc/systemd/system", "usr/local/bin"):
+            (root / directory).mkdir(parents=True)
+        for name in REAL:
+            (root / "bin" / name).symlink_to(next(filter(Path.exists, _candidates(name)), name))
+        (root / "bin/python3").symlink_to(Path(sys.executable).resolve())
+        for name in RECORDED:
+            self.program(name)
+        self.program("id", "exit 1")
+        self.program("hostname", "echo 127.0.0.1 ::1")
+        self.program("journalctl", "echo rmctl agent ready")
+
+    def program(self, name: str, body: str = "") -> None:
+        """Add or replace a program that records its call, and then runs `body`."""
+        path = self.root / "bin" / name
+        path.unlink(missing_ok=True)
+        path.write_text(f'#!/bin/sh\necho {name} "$@" >>{self.root}/calls\n{body}\n')
+        path.chmod(0o755)
+
+    def calls(self, *programs: str) -> list[str]:
+        lines = (self.root / "calls").read_text().splitlines() if (self.root / "calls").exists() else []
+        return [line.replace(str(self.root), "") for line in lines if line.split()[0] in programs]
+
+    def boot(self, user_data: str) -> tuple[int, list[str]]:
+        """The exit status, and the lines on the console."""
+        script = self.root / "user-data"
+        script.write_text(SYSTEM_PATHS.sub(lambda match: f"{self.root}{match[0]}", user_data), encoding="utf-8")
+        script.chmod(0o700)
+        ran = subprocess.run(
+            [script], env=self.environment, cwd=self.root, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False
+        )
+        return ran.returncode, ran.stdout.decode().splitlines()
+
+    def agent(self) -> tuple[list[str], dict[str, str]]:
+        """The flags and the environment that systemd would give the agent. Only unquoted values are supported."""
+        assignments = re.findall(r"^(\w+)=(.*)$", self.env_file.read_text(encoding="utf-8"), re.MULTILINE)
+        environment = {name: re.sub(r"\\(.)", r"\1", value) for name, value in assignments}
+        return shlex.split(environment.pop("RMCTL_AGENT_FLAGS")), environment
+
+
+def _candidates(name: str) -> list[Path]:
+    return [Path(directory, name) for directory in os.get_exec_path()]
