@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from rmctl.resources.kinds.boot_rules import boot_findings
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume, Tier
 from rmctl.resources.model import Finding, quoted
@@ -21,6 +22,7 @@ def tier_findings(tier: Tier) -> Iterator[Finding]:
         yield Finding("name", tier.name, f"{problem}, got {quoted(tier.name)}")
     yield from _word("region", tier.region)
     yield from _words("zones", tier.zones)
+    yield from boot_findings(tier)
     yield from _types(tier.candidate_instance_types)
     if tier.root_volume is not None:
         yield from _root_volume(tier.root_volume)
