@@ -256,17 +256,19 @@ class Images:
             if self._holds(reference):
                 return ""
         held = self._find(reference)
-        login = find_login(reference, self._environment, state.ask.login)
+        login = await to_thread.run_sync(
+            find_login, reference, self._environment, state.ask.login, abandon_on_cancel=True
+        )
 
         def pull(engine: Engine) -> None:
-            for report in engine.pull(reference, login):
+            for report in engine.pull(reference, login.header):
                 state.progress.add(report)
 
         try:
             await _call(Engine(path), pull)
         except EngineError as error:
             state.lasting = is_lasting(str(error))
-            return explain(reference, str(error), has_login=bool(state.ask.login))
+            return explain(reference, str(error), has_login=bool(state.ask.login), helper_problem=login.problem)
         await self._list()
         found = self._find(reference)
         if found is None:

@@ -48,10 +48,10 @@ def is_lasting(error: str) -> bool:
     return any(one.search(error) for one in LASTING)
 
 
-def explain(reference: str, error: str, *, has_login: bool = False) -> str:
+def explain(reference: str, error: str, *, has_login: bool = False, helper_problem: str = "") -> str:
     """Why an image cannot be pulled, in one sentence; in the engine's own words if its reason is not a common one.
 
-    `has_login` says that the job has a `container.login`.
+    `has_login` says that the job has a `container.login`, and `helper_problem` why a credential helper gave no login.
     """
     registry = registry_of(reference)
     log_in = f"run `docker login {registry}` or `podman login {registry}` on the node, as the user of its agent"
@@ -60,6 +60,8 @@ def explain(reference: str, error: str, *, has_login: bool = False) -> str:
         denied = (
             f"{registry} refuses the job's container.login: its password is wrong, or its user may not read this image"
         )
+    elif helper_problem:
+        expired = denied = f"{registry} denies access, and {helper_problem}"
     else:
         expired = f"the node's login for {registry} has expired; {log_in}"
         denied = f"{registry} denies access; if the image exists, give the job a container.login, or {log_in}"

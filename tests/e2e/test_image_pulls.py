@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ from rmctl.resources.records.effect import Answer, Applied, Deferred
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 from tests.support.agent_world import World, a_world
-from tests.support.container_engine import CONTAINER_PROGRAMS, Site, an_engine, running_engine
+from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 WORDS = b"of an image"
@@ -135,6 +136,25 @@ async def test_the_login_of_the_agents_user_opens_a_private_registry(world: Worl
         engine=f"unix:{site.socket}", first=f"import os; os.environ['DOCKER_CONFIG'] = {str(site.login)!r}"
     )
     assert await pull(world, image) == Applied("e1")
+
+
+async def test_a_credential_helper_opens_a_private_registry(world: World, site: Site, tmp_path: Path):
+    private, public = f"{site.private}/helper/app:1", f"{site.registry}/helper/app:1"
+    site.push(private, WORDS)
+    site.push(public, WORDS)
+    (tmp_path / "config.json").write_text(json.dumps({"credsStore": "test"}))
+    environment = {"DOCKER_CONFIG": str(tmp_path), "PATH": f"{tmp_path}:/usr/bin:/bin"}
+    await world.agent(engine=f"unix:{site.socket}", first=f"import os; os.environ.update({environment!r})")
+    assert await pull(world, public) == Applied("e1")
+    denied = await pull(world, f"{site.private}/helper/app:2")
+    assert isinstance(denied, Deferred)
+    assert denied.reason.endswith(
+        f"{site.private} denies access, and docker-credential-test is not on the agent's PATH; install it on the node"
+    )
+    helper, login = tmp_path / "docker-credential-test", json.dumps({"Username": USER, "Secret": PASSWORD})
+    helper.write_text(f"""#!/bin/sh\ntest "$1 $(cat)" = "get {site.private}" && echo '{login}'\n""")
+    helper.chmod(0o755)
+    assert await pull(world, private) == Applied("e1")
 
 
 async def test_a_node_without_an_engine_works_as_before_and_says_what_it_lacks(world: World):

@@ -59,7 +59,7 @@ def test_a_login_is_found_by_its_registry(tmp_path: Path):
     (tmp_path / "config.json").write_text(json.dumps({"auths": stored}))
 
     def login(image: str, folder: Path = tmp_path) -> Any:
-        found = find_login(image, {"DOCKER_CONFIG": str(folder)})
+        found = find_login(image, {"DOCKER_CONFIG": str(folder)}).header
         return found and json.loads(base64.urlsafe_b64decode(found))
 
     assert login("nginx") == {"username": "ana", "password": "hub", "serveraddress": "docker.io"}
