@@ -58,8 +58,9 @@ def identify(
             return NotAllowed(f"this credential is not for node {hello.node}")
         return Identified(joined=False)
     started_here = machine_token is not None and _is_ordered_machine(tx, hello, machine_token)
-    refusal = None if started_here else _join(tx, hello)
-    if refusal is not None:
+    if started_here:
+        _add_agent_labels(tx, hello)
+    elif (refusal := _join(tx, hello)) is not None:
         return refusal
     node_credentials.issue_node(tx, hello.credential or spare_credential, hello.node)
     return Identified(joined=True, credential="" if hello.credential else spare_credential)
@@ -71,6 +72,12 @@ def _is_ordered_machine(tx: Tx, hello: Hello, machine_token: Callable[[str], str
     if node is None or node.spec.provider == "agent" or nodes.facts(tx, hello.node) is not None:
         return False
     return hmac.compare_digest(hello.join_token, machine_token(f"{node.uid}:{MACHINE_ORDER}"))
+
+
+def _add_agent_labels(tx: Tx, hello: Hello) -> None:
+    """A launched node exists before its agent joins. The labels that it was planned with take precedence."""
+    node = resources.get(tx, Ref("node", hello.node))
+    resources.replace(tx, node, labels={**_without_system_labels(hello.inventory.labels), **node.labels})
 
 
 def _join(tx: Tx, hello: Hello) -> NotKnown | NotAllowed | None:

@@ -1,0 +1,75 @@
+"""A spot instance whose agent is started by its own user data reacts to the notices of its metadata service."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.agent.notices import ENDPOINT_VARIABLE
+from rmctl.cli.demo.ec2 import read_user_data
+from tests.e2e.test_elastic_pools import get, launches
+from tests.support.first_boot import Instance
+from tests.support.fleet import Fleet
+from tests.support.metadata_service import MetadataServer, metadata_service
+from tests.support.waiting import until
+
+FLEET = """\
+apiVersion: rmctl/v1
+kind: pool
+metadata: {name: cloud}
+spec:
+  tiers:
+    - name: spot
+      kind: aws
+      scaleOut: elastic
+      region: eu-central-1
+      zones: [eu-central-1a]
+      launchMode: spot
+      maxNodes: 3
+      machine:
+        image: ami-12c6146b
+        setup: echo RMCTL_AGENT_FLAGS=--capacity 2 --no-gpus --label from=setup >>/etc/rmctl/agent.env
+      candidateInstanceTypes:
+        - {instanceType: m5.large, totalCapacity: 2, totalCores: 2, memoryMiB: 1024, pricePerHour: 0.1}
+---
+apiVersion: rmctl/v1
+kind: bundle
+metadata: {name: web}
+spec:
+  pool: cloud
+  jobs:
+    - {jobName: app, command: [sleep, "1000"], requirements: {requiredCapacity: 1, onRuntimeFailure: avoidSpare}}
+"""
+FAR = "2100-01-01T00:00:00Z"
+
+
+def boot(fleet: Fleet, user_data: str, metadata: MetadataServer) -> str:
+    """Run the user data, and start the agent as its unit would. Returns the node's name."""
+    name = read_user_data(user_data).node
+    instance = Instance(fleet.folder / name)
+    assert instance.boot(user_data)[0] == 0
+    flags, environment = instance.agent()
+    fleet.environment |= {"RM_AGENTS": environment["RM_AGENTS"], ENDPOINT_VARIABLE: metadata.url}
+    fleet.joined(name, environment["RM_JOIN_TOKEN"], *flags)
+    return name
+
+
+def runs_on(fleet: Fleet, node: str) -> bool:
+    status = get(fleet, "job/web/primary/app")["status"]
+    return (status.get("node"), status["phase"]) == (node, "running")
+
+
+@pytest.mark.req("F410")
+def test_a_job_leaves_a_launched_spot_instance_after_its_notice(cloud):
+    fleet, site = cloud
+    with metadata_service() as reclaimed, metadata_service() as unaffected:
+        assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
+        first = boot(fleet, until(lambda: launches(site))[0], reclaimed)
+        until(lambda: runs_on(fleet, first))
+        assert get(fleet, f"node/{first}")["metadata"]["labels"]["from"] == "setup"
+
+        reclaimed.interrupt(FAR)
+        second = boot(fleet, until(lambda: launches(site)[1:])[0], unaffected)
+        until(lambda: runs_on(fleet, second))
+        until(lambda: get(fleet, f"interruption/{first}")["status"].get("movedJobs") == ["web/primary/app"])
+        notice = get(fleet, f"interruption/{first}")["spec"]
+        assert (notice["source"], notice["deadline"]) == ("agent", FAR)
