@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import Expected, run_fingerprint
@@ -86,13 +86,23 @@ def _pin(
     known = _find(stored, pin)
     if known is None:
         earlier = _find(restorable, pin)
-        pin = pin if earlier is None else pin.model_copy(update={"digest": earlier.digest})
+        if earlier is not None:
+            pin = pin.model_copy(update={"digest": next(_surviving_digests(slots), earlier.digest)})
     elif not _is_later(restarted_at, known.restarted_at):
         pin = known
     if pin.digest is not None:
         return pin
     reports = [report for slot in slots if (report := _reported_digest(slot, pin.restarted_at)) is not None]
     return pin.model_copy(update={"digest": min(reports)[1]}) if reports else pin
+
+
+def _surviving_digests(slots: Iterable[Slot]) -> Iterator[str]:
+    """The digests of the instances that an undo leaves running. After a restart they may differ from the recorded."""
+    for wanted, job in slots:
+        if job is not None and job.status.image_digest is not None:
+            same_run = wanted.model_copy(update={"restarted_at": job.spec.restarted_at, "node": job.spec.node})
+            if job.status.run_fingerprint == run_fingerprint(same_run):
+                yield job.status.image_digest
 
 
 def _find(pins: Sequence[ImagePin], like: ImagePin) -> ImagePin | None:

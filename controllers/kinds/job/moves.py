@@ -276,6 +276,10 @@ def _refusal(builder: DecisionBuilder, move: Move) -> str:
 def _with_orders(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBuilder:
     known = builder.view.effects
     wanted = move_rules.orders(move.strategy, move.phase, seen, pause_ordered=f"pause/{move.number}" in known)
+    take_over = known.get(f"apply/{move.number}")
+    if "stop target" in wanted and take_over is not None and not (take_over.final or take_over.cancelled):
+        # Otherwise it would reach a target whose node returns after the source has resumed its output.
+        builder = replace(builder, cancel=(*builder.cancel, take_over.key))
     return builder.adding(effects=tuple(one for one in _effects(builder, move, wanted) if one.key not in known))
 
 

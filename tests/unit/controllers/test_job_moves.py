@@ -198,6 +198,7 @@ def test_a_paused_instance_resumes_once_the_target_has_ended():
     on.after(31).run()
     assert phases(on)[-1] == "aborted"
     assert "resume/1" not in on.effects
+    assert on.effects["apply/1"].code == "cancelled"
     on.told("exited", NEW, reason="stopped").copied().run()
     assert on.effects["resume/1"].target == "node-a"
     assert on.job.status.move is not None
