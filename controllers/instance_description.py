@@ -11,9 +11,9 @@ from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.controllers.supply import NO_CATALOG, NO_SUPPLY
 from rmctl.placement import CONTAINER, Amounts, Atom, Shape, capability_labels, driver_label, node_devices
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
+from rmctl.resources.names import capability_problem
 from rmctl.resources.records.machine import planned_gpus
 from rmctl.resources.tier_catalog import TierCatalog
 
@@ -73,7 +73,7 @@ def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
     if node.spec.zone:
         flags += ["--zone", node.spec.zone]
     for capability in instance.shape.capabilities:
-        if capability != WHOLE_GPU:
+        if capability_problem(capability) is None:  # a stored pool may have names that the agent refuses
             flags += ["--capability", capability]
     for key, value in sorted(instance.machine.labels.items()):
         flags += ["--label", f"{key}={value}"]

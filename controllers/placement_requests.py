@@ -173,7 +173,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
             _affordable(_available(tier, shape, supply), shape.price_per_hour or 0.0, budget, supply.spent)
             for shape in supply.shapes(tier)
         ),
-        zones=supply.zones(tier),
+        zones=supply.zones(tier, tier.places),
         max_nodes=tier.max_nodes,
     )
 
@@ -181,8 +181,8 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
 def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
     """The planned shape, closed if no place of the tier can launch it now."""
     planned = planned_shape(shape, tier.machine)
-    if supply.open_places(tier, shape.instance_type):
-        return planned
+    if places := supply.open_places(tier, shape.instance_type):
+        return planned if places == tier.places else replace(planned, zones=supply.zones(tier, places))
     backoffs = supply.backoffs(tier, shape.instance_type)
     if not backoffs:
         return replace(planned, closed=f"{tier.kind} does not offer {shape.instance_type} in the tier's zones")
@@ -212,9 +212,11 @@ def _forbid(spec: JobSpec, mates: Sequence[Mate], fleet: FleetView) -> Forbid:
     names = {name for owner in primaries for name in fleet.nodes_of(owner)}
     nodes = [node for name in sorted(names) if (node := fleet.node(name)) is not None]
     flags = spec.forbid
+    zoned = nodes if flags.same_az == "forbid" else []
     return Forbid(
         nodes=frozenset(names) if flags.same_node == "forbid" else frozenset(),
-        zones=frozenset(node.zone for node in nodes if node.zone) if flags.same_az == "forbid" else frozenset(),
+        zones=frozenset(node.zone for node in zoned),
+        zone_clouds=frozenset(node.cloud for node in zoned),
         clouds=frozenset(node.cloud for node in nodes if node.cloud) if flags.same_cloud == "forbid" else frozenset(),
     )
 

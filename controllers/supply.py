@@ -59,9 +59,9 @@ class Supply:
         """The zone of a place, or "" if it is unknown."""
         return self.catalog(tier).subnet_zones.get(place, "") if place in tier.subnet_places else place
 
-    def zones(self, tier: Tier) -> tuple[str, ...]:
-        """The known zones of the tier's places."""
-        return tuple(dict.fromkeys(zone for place in tier.places if (zone := self.zone_of(tier, place))))
+    def zones(self, tier: Tier, places: Sequence[str]) -> tuple[str, ...]:
+        """The known zones of these places."""
+        return tuple(dict.fromkeys(zone for place in places if (zone := self.zone_of(tier, place))))
 
     def open_places(self, tier: Tier, instance_type: str) -> tuple[str, ...]:
         """The places that offer this type and are not being avoided after a failed launch."""

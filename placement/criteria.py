@@ -64,10 +64,14 @@ def violations(request: Request, node: NodeView) -> tuple[str, ...]:
     return find_broken_flags(request, node.name, node.zone, node.cloud)
 
 
-def find_broken_flags(request: Request, name: str | None, zone: str | None, cloud: str) -> tuple[str, ...]:
-    """The same for a place that is described by its failure domains. None: unknown, and so not broken."""
-    nodes, zones, clouds = request.forbid
-    flags = (("sameNode", name in nodes), ("sameAz", zone in zones), ("sameCloud", cloud in clouds))
+def find_broken_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
+    """The same for a place that is described by its failure domains. A new instance has no name yet."""
+    forbid = request.forbid
+    flags = (
+        ("sameNode", name in forbid.nodes),
+        ("sameAz", forbid.may_share_zone(zone, cloud)),
+        ("sameCloud", cloud in forbid.clouds),
+    )
     return tuple(flag for flag, broken in flags if broken)
 
 

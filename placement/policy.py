@@ -47,6 +47,8 @@ class Shape:
     """Why no machine of this type can be started now, whatever the job needs."""
     budget: float | None = None
     """If its price closes it: how much the pool must be allowed to spend per hour for one more."""
+    zones: tuple[str, ...] | None = None
+    """The zones in which it can be launched now, if these are fewer than the tier's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

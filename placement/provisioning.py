@@ -10,7 +10,7 @@ from rmctl.placement.context import PlanContext
 from rmctl.placement.criteria import find_broken_flags
 from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
-from rmctl.placement.request import ANY_VALUE, Request, label_text
+from rmctl.placement.request import ANY_VALUE, CONTAINER, Request, driver_label, label_text
 from rmctl.placement.services import Service, claims_to_come
 from rmctl.placement.wording import port_in_use, shortage
 
@@ -39,21 +39,30 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
     problems = []
     if tier.max_nodes is not None and nodes >= tier.max_nodes:
         problems.append(f"it has {nodes} of at most {tier.max_nodes} nodes")
-    zones = _allowed_zones(request, context)
-    if zones is None:
+    if _allowed_zones(request, context, tier.zones) is None:
         problems.append("none of its zones has the jobs that this one must join")
     misfits = [misfit(request, shape, tier.name, context.services) for shape in tier.shapes]
     if all(misfits):
         problems += [problem for problem in misfits if problem] or ["it has no instance type"]
-    if problems or zones is None:
+    if problems:
         return "; ".join(problems)
-    shape = tier.shapes[misfits.index(None)]
-    kind_only = request.forbid._replace(nodes=frozenset())
-    if request.role != "backup" or not any(kind_only):
+    fitting = (shape for shape, problem in zip(tier.shapes, misfits, strict=True) if problem is None)
+    options = [option for shape in fitting if (option := _in_best_zones(request, context, shape)) is not None]
+    if not options:
+        return "no instance type is available in the zone of the jobs that this one must join"
+    return min(options, key=lambda option: len(option.violated))
+
+
+def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewMachine | None:
+    """A backup avoids the primary's zones where it can. None if a hard zone rule leaves no zone."""
+    tier = context.tier
+    zones = _allowed_zones(request, context, tier.zones if shape.zones is None else shape.zones)
+    if zones is None:
+        return None
+    if request.role != "backup":
         return NewMachine(shape, zones, ())
-    better = tuple(zone for zone in zones if zone not in request.forbid.zones)
-    zone = better[0] if better else zones[0] if zones else None
-    return NewMachine(shape, better or zones, find_broken_flags(request, None, zone, tier.kind))
+    best = tuple(zone for zone in zones if not request.forbid.may_share_zone(zone, tier.kind)) or zones
+    return NewMachine(shape, best, find_broken_flags(request, None, best[0] if best else "", tier.kind))
 
 
 def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, ...] = ()) -> str | None:
@@ -76,16 +85,14 @@ def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, .
     for key, value in request.labels.items():
         found = shape.labels.get(key)
         if found is None or value not in (ANY_VALUE, found):
-            return f"{shape.instance_type} lacks {label_text(key, value)}"
+            hint = " (set machine.containers)" if key == driver_label(CONTAINER) else ""
+            return f"{shape.instance_type} lacks {label_text(key, value)}{hint}"
     return shape.closed or None
 
 
-def _allowed_zones(request: Request, context: PlanContext) -> tuple[str, ...] | None:
-    """The zones that a hard zone rule allows. An empty tuple allows all zones, None allows no zone."""
+def _allowed_zones(request: Request, context: PlanContext, zones: tuple[str, ...]) -> tuple[str, ...] | None:
+    """Those of `zones` that a hard zone rule allows. An empty tuple stands for any zone, None for no zone."""
     if request.same_zone != "hard" or not context.zones:
-        return context.tier.zones
-    shared = frozenset.intersection(*(zones for _, zones in context.zones))
-    allowed = (
-        tuple(zone for zone in context.tier.zones if zone in shared) if context.tier.zones else tuple(sorted(shared))
-    )
-    return allowed or None
+        return zones
+    shared = frozenset.intersection(*(peer_zones for _, peer_zones in context.zones))
+    return (tuple(zone for zone in zones if zone in shared) if zones else tuple(sorted(shared))) or None

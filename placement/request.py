@@ -25,7 +25,16 @@ class Forbid(NamedTuple):
 
     nodes: frozenset[str] = frozenset()
     zones: frozenset[str] = frozenset()
+    """With "" if the zone of one of the primary's nodes is unknown."""
     clouds: frozenset[str] = frozenset()
+    zone_clouds: frozenset[str] = frozenset()
+    """The clouds that `zones` are in."""
+
+    def may_share_zone(self, zone: str, cloud: str) -> bool:
+        """An unknown zone, on either side, may be any zone of its cloud."""
+        if zone and zone in self.zones:
+            return True
+        return cloud in self.zone_clouds and (not zone or "" in self.zones)
 
 
 NO_FORBID = Forbid()

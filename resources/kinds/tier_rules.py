@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume, Tier
+from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.model import Finding, quoted
 from rmctl.resources.names import capability_problem, label_problem
 
@@ -69,6 +70,10 @@ def _machine(machine: Machine, kind: str) -> Iterator[Finding]:
     yield from _words("machine.subnets", machine.subnets)
     yield from _words("machine.securityGroups", machine.security_groups)
     yield from _word("machine.instanceProfile", machine.instance_profile)
+    for key, value in machine.labels.items():
+        problem = f"keys that start with {SYSTEM} are reserved" if key.startswith(SYSTEM) else pair_problem(key, value)
+        if problem is not None:
+            yield Finding("machine.labels", key, f"{problem}, got {quoted(f'{key}={value}')}")
     for tag in machine.tags:
         if not tag:
             yield Finding("machine.tags", tag, "keys must not be empty")

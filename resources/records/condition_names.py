@@ -17,6 +17,6 @@ CONDITION_NAMES = frozenset(
     ReplacedTooOften ReplacementFailed Replacing ResilienceDegraded RestartCeiling RollingOut RolloutFailed RunFailed
     RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling SpotInterruption
     Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable Underflow
-    Unhealthy Unreachable Unschedulable Waiting Watching Withdrawn
+    Unhealthy Unreachable Unschedulable Waiting Watching Withdrawn ZoneUnknown
     """.split()
 )

@@ -212,7 +212,8 @@ class Source:
             forbid=Forbid(
                 self.one(frozenset("a"), frozenset(), frozenset("bc"), odd=0.6),
                 self.any(frozenset(), frozenset("x")),
-                self.any(frozenset(), frozenset({"aws"})),
+                clouds := self.any(frozenset(), frozenset({"aws"})),
+                clouds,
             ),
             members=self.one(frozenset(), self.some(*replica), odd=0.3),
             same_zone=self.any("off", "soft", "hard"),

@@ -288,6 +288,9 @@ def _violations(
     for reason, (flag, common, what) in shared.items():
         if flag == "forbid" and common:
             yield reason, f"{reason}: both copies are in {what} {', '.join(sorted(common))}"
+    if policy.same_az == "forbid" and not shared["SameAz"][1] and (unknown := _without_zone(primary, backup)):
+        problem = f"the zone of {', '.join(unknown)} is unknown"
+        yield "ZoneUnknown", f"ZoneUnknown: {problem} (set the tier's zones, or the agent's --zone)"
     if any(not d.durable for d in primary) and not (backup and all(d.durable for d in backup)):
         where = ", ".join(sorted(d.node for d in primary if not d.durable))
         yield (
@@ -297,6 +300,12 @@ def _violations(
     down = sorted(job.spec.job_name for job in jobs if job.spec.role == "backup" and _is_down(job))
     if down and primary:
         yield "BackupNotRunning", f"BackupNotRunning: {', '.join(down)}"
+
+
+def _without_zone(primary: Sequence[Domain], backup: Sequence[Domain]) -> list[str]:
+    """The nodes with an unknown zone, in the clouds in which both replicas run."""
+    clouds = {domain.cloud for domain in primary} & {domain.cloud for domain in backup}
+    return sorted({domain.node for domain in (*primary, *backup) if not domain.zone and domain.cloud in clouds})
 
 
 def _domains_of(jobs: Sequence[Job], role: str, domains: Mapping[str, Domain]) -> list[Domain]:

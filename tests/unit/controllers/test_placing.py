@@ -97,7 +97,7 @@ def test_rules_are_about_the_same_copy() -> None:
     [
         ({}, Forbid()),
         ({"sameNode": "forbid"}, Forbid(nodes=frozenset({"a", "b"}))),
-        ({"sameAz": "forbid"}, Forbid(zones=frozenset({"za", "zb"}))),
+        ({"sameAz": "forbid"}, Forbid(zones=frozenset({"za", "zb"}), zone_clouds=frozenset({"local-servers"}))),
         ({"sameCloud": "forbid"}, Forbid(clouds=frozenset({"local-servers"}))),
     ],
 )
@@ -176,7 +176,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
     shape = policy.tiers[1].shapes[0]
     assert (shape.capacity, dict(shape.labels)) == (
         Amounts(2500, 2, 0),
-        {"rmctl/cap.x": "", "rmctl/driver.process": ""},
+        {"rmctl/cap.x": "1", "rmctl/driver.process": "1"},
     )
     assert policy.ranking.top_n == 1
 

@@ -196,6 +196,22 @@ def test_a_new_machine_keeps_out_of_the_forbidden_zone_if_its_tier_has_another()
     assert answer(a_backup(forbid=forbid), a_fleet(), narrow) == Provision("on-demand", LARGE, ("z1",), ("sameAz",))
 
 
+def test_an_unknown_zone_may_be_the_zone_of_the_primary():
+    forbid = Forbid(zones=frozenset({"z1"}), zone_clouds=frozenset({"aws"}))
+    policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
+    assert answer(a_backup(forbid=forbid), a_fleet(), policy) == Provision("on-demand", LARGE, (), ("sameAz",))
+    zoned = replace(policy, tiers=(replace(ON_DEMAND, zones=("z2",)),))
+    unknown = forbid._replace(zones=frozenset({""}))
+    assert answer(a_backup(forbid=unknown), a_fleet(), zoned) == Provision("on-demand", LARGE, ("z2",), ("sameAz",))
+
+
+def test_a_backup_takes_another_type_if_the_first_is_only_available_in_the_zone_of_the_primary():
+    tier = replace(ON_DEMAND, zones=("z1", "z2"), shapes=(replace(SMALL, zones=("z1",)), LARGE))
+    backup = a_backup(forbid=Forbid(zones=frozenset({"z1"})))
+    policy = PoolPolicy(tiers=(tier,), provisioning=True)
+    assert answer(backup, a_fleet(), policy) == Provision("on-demand", LARGE, ("z2",))
+
+
 @pytest.mark.req("FA1", "F112")
 def test_when_every_place_breaks_one_the_least_broken_of_all_tiers_wins():
     forbid = Forbid(frozenset({"a"}), frozenset({"z"}), frozenset({"aws"}))
