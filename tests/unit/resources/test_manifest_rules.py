@@ -12,6 +12,7 @@ from rmctl.resources.kinds.node import NodeSpec
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.kinds.reservation import ReservationSpec
 from rmctl.resources.kinds.template import TemplateSpec
+from rmctl.resources.labels import VALUE_RULE
 from rmctl.resources.names import LABEL_RULE
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 
@@ -117,6 +118,11 @@ def pool(*tiers: dict[str, Any]) -> PoolSpec:
         ({"machine": {**MACHINE, "securityGroups": [""]}}, f'machine.securityGroups[0]: {NAME} ""'),
         ({"machine": {**MACHINE, "subnets": ["s", "s"]}}, 'machine.subnets[1]: "s" is named twice'),
         ({"machine": {**MACHINE, "instanceProfile": ""}}, f'machine.instanceProfile: {NAME} ""'),
+        ({"machine": {**MACHINE, "labels": {"disk": "a b"}}}, f'machine.labels: {VALUE_RULE}, got "disk=a b"'),
+        (
+            {"machine": {**MACHINE, "labels": {"rmctl/x": "1"}}},
+            'machine.labels: keys that start with rmctl/ are reserved, got "rmctl/x=1"',
+        ),
         ({"machine": {**MACHINE, "tags": {"": "x"}}}, "machine.tags: keys must not be empty"),
         (
             {"machine": {**MACHINE, "tags": {"AWS:x": "1"}}},
