@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
-from urllib.parse import urlsplit
 
 from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.model import Finding, quoted
@@ -16,6 +15,8 @@ MAX_USER_DATA_BYTES = 16_384
 """EC2's limit, before base64. OCI's is higher."""
 RESERVED_BYTES = 6144
 """For the boot script's own text, the node's name and zone, the server's address and the join token."""
+URL = re.compile(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?([/?]\S*)?", re.IGNORECASE)
+URL_WITH_LOGIN = re.compile(r"[^/]*//[^/?#]*@")
 SHA256 = re.compile("[0-9a-fA-F]{64}")
 
 
@@ -46,16 +47,11 @@ def _install(install: Install) -> Iterator[Finding]:
 
 
 def _url_problem(url: str) -> str | None:
-    malformed = f"expected an http:// or https:// URL without spaces, got {quoted(url)}"
-    try:
-        parts = urlsplit(url)
-        if parts.username is not None:
-            return "must not contain a user name or password: every process on the instance can read the user data"
-        if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0:
-            return malformed
-    except ValueError:
-        return malformed
-    return malformed if " " in url or not url.isprintable() else _placeholder_problem(url)
+    if URL_WITH_LOGIN.match(url):
+        return "must not contain a user name or password: every process on the instance can read the user data"
+    if not URL.fullmatch(url) or not url.isprintable():
+        return f"expected an http:// or https:// URL without spaces, got {quoted(url)}"
+    return _placeholder_problem(url)
 
 
 def _setup(setup: str) -> Iterator[Finding]:
