@@ -115,7 +115,7 @@ printf '%s=%s--address %s\n# END launch settings\n' RMCTL_AGENT_FLAGS "$flags" "
 systemctl enable --now rmctl-agent
 
 begin "waiting for the agent to join"
-agent_log() { journalctl -q -b -u rmctl-agent -o cat "$@"; }
+agent_log() { journalctl -q -b _SYSTEMD_UNIT=rmctl-agent.service -o cat "$@"; }
 for _ in $(seq 60); do
     if agent_log | grep -q '^rmctl agent ready'; then
         echo "rmctl: the agent has joined"
