@@ -1,7 +1,11 @@
-"""Clouds over HTTP on loopback, for the real SDKs: EC2 by moto behind a stricter front, and a plain OCI."""
+"""Clouds over HTTP on loopback, for the real SDKs: EC2 by moto behind a stricter front, and a plain OCI.
+
+Both validate requests against the SDKs' own models: see `cloud_models`.
+"""
 
 from __future__ import annotations
 
+import base64
 import io
 import itertools
 import json
@@ -13,19 +17,30 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, NamedTuple
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, urlencode, urlsplit
 from xml.etree import ElementTree as ET
 
-from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.machine_requests import MachineRequest, Refusal
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.store.environment import Environment
 from tests.simulation.cloud import CloudWorld, Made, Order
+from tests.support.cloud_models import (
+    BadRequest,
+    check_launch_instance,
+    check_oci_model,
+    check_run_instances,
+    parse_ec2_form,
+    require,
+)
 
 os.environ |= {"MOTO_ENABLE_AMI_VALIDATION": "1", "MOTO_EC2_ENABLE_INSTANCE_TYPE_VALIDATION": "1"}
 
+from moto.core import DEFAULT_ACCOUNT_ID
+from moto.ec2.models import ec2_backends
 from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
 from werkzeug.serving import WSGIRequestHandler, make_server
 from werkzeug.test import run_wsgi_app
@@ -39,7 +54,17 @@ EC2_ERRORS = {
     "TERMINATED": (400, "IdempotentInstanceTerminated"),
     "NOT_FOUND": (400, "InvalidInstanceID.NotFound"),
     "PROTECTED": (400, "OperationNotPermitted"),
+    "INVALID": (400, "InvalidParameterValue"),
+    "LATER": (400, "IncorrectInstanceState"),
     "UNKNOWN": (500, "InternalError"),
+}
+EC2_STATE_REASONS = {
+    None: "Client.UserInitiatedShutdown",
+    "NO_CAPACITY": "Server.InsufficientInstanceCapacity",
+    "RECLAIMED": "Server.SpotInstanceTermination",
+    "QUOTA": "Client.VolumeLimitExceeded",
+    "INVALID": "Client.InternalError",
+    "TERMINATED": "Server.InternalError",
 }
 OCI_ERRORS = {
     "NO_CAPACITY": (500, "InternalError", "Out of host capacity."),
@@ -49,10 +74,11 @@ OCI_ERRORS = {
     "MISMATCH": (409, "InvalidatedRetryToken", "The token was used."),
     "TERMINATED": (409, "InvalidatedRetryToken", "The token was used."),
     "NOT_FOUND": (404, "NotAuthorizedOrNotFound", "Not found."),
+    "LATER": (409, "IncorrectState", "The resource is changing its state."),
+    "INVALID": (400, "InvalidParameter", "A parameter is not valid."),
     "UNKNOWN": (500, "InternalError", "An internal error occurred."),
 }
-
-
+OCI_CONSOLE_DEFAULT_BYTES = 10_240
 NUMBERS = itertools.count(1)
 
 
@@ -60,6 +86,21 @@ class Reply(NamedTuple):
     status: int
     body: bytes
     headers: Mapping[str, str]
+
+
+@dataclass
+class Reservation:
+    """A capacity reservation. The instances in it that have not ended use up its `count`."""
+
+    instance_type: str
+    zone: str
+    count: int = 1
+    expired: bool = False
+    instances: list[Made] = field(default_factory=list)
+
+    @property
+    def used(self) -> int:
+        return sum(not made.ended for made in self.instances)
 
 
 class Moto(Exception):
@@ -82,6 +123,15 @@ class Site(ABC):
         self.silent = threading.Event()
         """While set, launches are carried out and get no answer."""
         self.requests: list[tuple[str, bytes]] = []
+        self.late_failures: dict[str, Refusal] = {}
+        """By zone or subnet: a launch there is accepted, and its instance then ends for this reason."""
+        self.termination_errors: deque[Reply] = deque()
+        """The responses to the next terminations, which leave the instance running: `OCI_BUSY`, for example."""
+        self.errors: dict[str, Reply] = {}
+        """The response to every call with this name in `requests`. On OCI, a prefix of the name is enough."""
+        self.console = ""
+        """The console output of every instance."""
+        self.reservations: dict[str, Reservation] = {}
 
     @abstractmethod
     def create(self, order: Order) -> str:
@@ -98,6 +148,15 @@ class Site(ABC):
     def refusal(self, failed: CallFailed) -> Reply:
         """The error that this cloud sends for a failed call."""
 
+    @abstractmethod
+    def bad_request(self, error: BadRequest) -> Reply:
+        """The error that this cloud sends for a request that breaks a rule of its API."""
+
+    def _fail_late(self, made: Made) -> None:
+        for place in (made.request.zone, made.request.subnet):
+            if place in self.late_failures:
+                self.world.end(made.id, self.late_failures[place])
+
     def __call__(self, environ: dict[str, Any], start_response: Any) -> list[bytes]:
         body = environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
         try:
@@ -106,6 +165,8 @@ class Site(ABC):
             if self.drops and failed.meaning == "UNKNOWN":
                 return self._hang_up(environ)
             reply = self.refusal(failed)
+        except BadRequest as error:
+            reply = self.bad_request(error)
         except Moto as refused:
             reply = refused.reply
         if self.silent.is_set():
@@ -158,35 +219,134 @@ class Ec2(Site):
         self._moto = moto()
         self._sent: dict[str, tuple[dict[str, Any], bytes]] = {}
         """The requests of launches, by token and then by machine."""
+        self.launches: list[dict[str, Any]] = []
+        """The parameters of each valid RunInstances, laid over those of its launch template."""
+        self.nitro = True
+        """Whether instances support `Latest` in GetConsoleOutput."""
         reset = {"REQUEST_METHOD": "POST", "PATH_INFO": "/moto-api/reset", "SERVER_NAME": "localhost"}
         self._forward({**reset, "SERVER_PORT": "80", "wsgi.url_scheme": "http", "HTTP_HOST": "localhost"}, b"")
 
     def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
+        target = environ.get("HTTP_X_AMZ_TARGET")  # of a service with a JSON protocol, such as Systems Manager
         form = {name: values[0] for name, values in parse_qs(body.decode(), keep_blank_values=True).items()}
-        action = form["Action"]
+        action = target.rpartition(".")[2] if target else form["Action"]
         self.requests.append((action, body))
-        region = environ["HTTP_AUTHORIZATION"].split("/")[2]
+        if action in self.errors:
+            return self.errors[action]
+        _, _, region, service, *_ = environ["HTTP_AUTHORIZATION"].split("/")
+        if service != "ec2":
+            return self._forward(environ, body)
+        parameters = parse_ec2_form(form)
         match action:
             case "RunInstances":
-                token = form.pop("ClientToken")
-                if len(token) > 64 or not token.isascii():
-                    return ec2_error(400, "InvalidClientToken", "too long, or not ASCII")
-                self._sent[token] = environ, body
-                made = self.world.launch((token, _request(region, form), _tags(form)))
-                return self._described(made.id)
+                return self._run_instances(environ, region, form, parameters)
+            case "TerminateInstances" if self.termination_errors:
+                return self.termination_errors.popleft()
             case "TerminateInstances":
                 self.world.terminate(form["InstanceId.1"])
-                return Reply(200, b"<TerminateInstancesResponse><instancesSet/></TerminateInstancesResponse>", {})
+                return _xml(action, "<instancesSet/>")
             case "DescribeInstances":
                 listed = {one.id: one for one in self.world.listed(region)}
                 return _edited(self._forward(environ, body), listed)
+            case "DescribeImages":
+                for image in parameters.get("ImageIds", ()):
+                    require(image.startswith("ami-"), "InvalidAMIID.Malformed", f"{image} is not an image ID")
+                return self._forward(environ, body)
+            case "DescribeCapacityReservations":
+                items = "".join(self._described_reservation(name) for name in parameters["CapacityReservationIds"])
+                return _xml(action, f"<capacityReservationSet>{items}</capacityReservationSet>")
+            case "GetConsoleOutput":
+                if parameters["InstanceId"] not in self.world.made:
+                    raise CallFailed("NOT_FOUND", "no such instance")
+                require(self.nitro or not parameters.get("Latest"), "UnsupportedOperation", "Latest requires Nitro")
+                output = base64.b64encode(self.console.encode()).decode()
+                return _xml(action, f"<output>{output}</output>" if output else "")
             case _:
                 return self._forward(environ, body)
 
     def refusal(self, failed: CallFailed) -> Reply:
         return ec2_error(*EC2_ERRORS[failed.meaning], str(failed))
 
+    def bad_request(self, error: BadRequest) -> Reply:
+        return ec2_error(400, error.code, str(error))
+
+    def _run_instances(
+        self, environ: dict[str, Any], region: str, form: dict[str, str], parameters: Mapping[str, Any]
+    ) -> Reply:
+        token = form.pop("ClientToken")
+        require(len(token) <= 64 and token.isascii(), "InvalidClientToken", "too long, or not ASCII")
+        backend = ec2_backends[DEFAULT_ACCOUNT_ID][region]
+        launch = {**_template(backend, parameters.get("LaunchTemplate")), **parameters}
+        check_run_instances(launch)
+        self.launches.append(launch)
+        subnet = next(iter(launch.get("NetworkInterfaces", ())), launch).get("SubnetId")
+        asked_zone = launch.get("Placement", {}).get("AvailabilityZone")
+        zone = next(
+            (subnets[subnet].availability_zone for subnets in backend.subnets.values() if subnet in subnets), None
+        )
+        require(None in (zone, asked_zone) or zone == asked_zone, "InvalidParameterValue", "the subnet is elsewhere")
+        request = MachineRequest(
+            node="",
+            pool="",
+            tier="",
+            region=region,
+            zone=zone or asked_zone,
+            subnet=subnet,
+            instance_type=launch["InstanceType"],
+            image=self._resolve_image(environ, launch["ImageId"]),
+            user_data=json.dumps(form, sort_keys=True),  # stands for all other parameters
+        )
+        self._sent[token] = environ, urlencode({**form, "ClientToken": token, "ImageId": request.image}).encode()
+        made = self.world.launch((token, request, _tags(form)))
+        reservation = self._targeted(made.request)
+        if reservation is not None and made not in reservation.instances:
+            reservation.instances.append(made)
+        reply = self._described(made.id)
+        self._fail_late(made)
+        return reply
+
+    def _resolve_image(self, environ: dict[str, Any], image: str) -> str:
+        if not image.startswith("resolve:ssm:"):
+            return image
+        ssm = {
+            "HTTP_AUTHORIZATION": environ["HTTP_AUTHORIZATION"].replace("/ec2/", "/ssm/"),
+            "HTTP_X_AMZ_TARGET": "AmazonSSM.GetParameter",
+            "CONTENT_TYPE": "application/x-amz-json-1.1",
+        }
+        reply = self._forward(environ | ssm, json.dumps({"Name": image.removeprefix("resolve:ssm:")}).encode())
+        require(reply.status == 200, "SsmInvalidParameter", f"{image} cannot be resolved")
+        return str(json.loads(reply.body)["Parameter"]["Value"])
+
+    def _targeted(self, request: MachineRequest) -> Reservation | None:
+        target = "CapacityReservationSpecification.CapacityReservationTarget.CapacityReservation"
+        form = json.loads(request.user_data)
+        name = form.get(f"{target}Id") or form.get(f"{target}ResourceGroupArn")
+        return None if name is None else self._reservation(name)
+
+    def _reservation(self, name: str) -> Reservation:
+        require(name in self.reservations, "InvalidCapacityReservationId.NotFound", f"{name} does not exist")
+        return self.reservations[name]
+
+    def _described_reservation(self, name: str) -> str:
+        reservation = self._reservation(name)
+        fields = {
+            "capacityReservationId": name,
+            "instanceType": reservation.instance_type,
+            "availabilityZone": reservation.zone,
+            "totalInstanceCount": reservation.count,
+            "availableInstanceCount": 0 if reservation.expired else reservation.count - reservation.used,
+            "state": "expired" if reservation.expired else "active",
+        }
+        return f"<item>{''.join(f'<{key}>{value}</{key}>' for key, value in fields.items())}</item>"
+
     def create(self, order: Order) -> str:
+        request = order[1]
+        reservation = self._targeted(request)
+        if reservation is not None:
+            # EC2 documents no code for an inactive or mismatched reservation, so this is the least helpful one.
+            matches = request.instance_type == reservation.instance_type and request.zone in (None, reservation.zone)
+            require(matches and not reservation.expired, "InvalidParameterValue", "The reservation cannot be used.")
+            require(reservation.used < reservation.count, "ReservationCapacityExceeded", "The reservation is full.")
         reply = self._forward(*self._sent[order[0]])
         if reply.status != 200:
             raise Moto(reply)
@@ -218,19 +378,17 @@ class Ec2(Site):
         return Reply(int(status.split()[0]), b"".join(parts), {"Content-Type": kind})
 
 
-def _request(region: str, form: Mapping[str, str]) -> MachineRequest:
-    """As much as the simulated cloud looks at; `user_data` stands for all other parameters."""
-    return MachineRequest(
-        node="",
-        pool="",
-        tier="",
-        region=region,
-        zone=form.get("Placement.AvailabilityZone"),
-        subnet=form.get("SubnetId"),
-        instance_type=form["InstanceType"],
-        image=form["ImageId"],
-        user_data=json.dumps(form, sort_keys=True),
-    )
+def _template(backend: Any, reference: Mapping[str, str] | None) -> dict[str, Any]:
+    """The data of a launch template version. A parameter of the request replaces the template's as a whole."""
+    if reference is None:
+        return {}
+    template = backend.launch_templates.get(reference["LaunchTemplateId"])
+    require(template, "InvalidLaunchTemplateId.NotFound", "no such launch template")
+    return dict(template.get_version(reference.get("Version", "$Default")).data)
+
+
+def _xml(action: str, content: str) -> Reply:
+    return Reply(200, f"<{action}Response>{content}</{action}Response>".encode(), {"Content-Type": "text/xml"})
 
 
 def _tags(form: Mapping[str, str]) -> dict[str, str]:
@@ -250,7 +408,7 @@ def _edited(reply: Reply, listed: Mapping[str, Made]) -> Reply:
                 machines.remove(item)
             elif made.ended:
                 _set(item, space, "instanceState", {"code": "48", "name": "terminated"})
-                code = "Client.UserInitiatedShutdown" if made.reason is None else "Server.InsufficientInstanceCapacity"
+                code = EC2_STATE_REASONS[made.reason]
                 _set(item, space, "stateReason", {"code": code, "message": f"{code}: ended"})
     return reply._replace(body=ET.tostring(tree))
 
@@ -269,19 +427,28 @@ def ec2_error(status: int, code: str, message: str) -> Reply:
 
 
 class OciSite(Site):
-    """The few routes of OCI Compute that launch, list and terminate instances."""
+    """The routes of OCI Compute that launch, list and terminate instances, and read their consoles and reservations."""
+
+    def __init__(self, environment: Environment) -> None:
+        super().__init__(environment)
+        self.ended_state = "TERMINATED"
+        """Set to TERMINATING to keep ended instances in that state."""
+        self.capture_state = "SUCCEEDED"
+        """The state that console histories reach."""
+        self.histories: dict[str, str] = {}
+        """The instance of each console history that has not been deleted."""
 
     def answer(self, environ: dict[str, Any], body: bytes) -> Reply:
         method, path = environ["REQUEST_METHOD"], urlsplit(environ["PATH_INFO"]).path.removeprefix("/20160918/")
         query = {name: values[0] for name, values in parse_qs(environ["QUERY_STRING"]).items()}
-        self.requests.append((f"{method} {path}", body))
+        call = f"{method} {path}"
+        self.requests.append((call, body))
+        for prefix, error in self.errors.items():
+            if call.startswith(prefix):
+                return error
         match method, path.split("/"):
             case "POST", ["instances"]:
-                details = json.loads(body)
-                made = self.world.launch(
-                    (environ["HTTP_OPC_RETRY_TOKEN"], self._request(details), details["freeformTags"])
-                )
-                return _json(self._instance(made))
+                return self._launch_instance(environ["HTTP_OPC_RETRY_TOKEN"], json.loads(body))
             case "GET", ["instances"]:
                 found = [self._instance(one) for one in self.world.listed("eu-frankfurt-1")]
                 return _page([one for one in found if query.get("displayName") in (None, one["displayName"])], query)
@@ -290,24 +457,79 @@ class OciSite(Site):
                     if one.id == machine:
                         return _json(self._instance(one))
                 raise CallFailed("NOT_FOUND", "")
+            case "DELETE", ["instances", _] if self.termination_errors:
+                return self.termination_errors.popleft()
             case "DELETE", ["instances", machine]:
                 self.world.terminate(machine)
                 return Reply(204, b"", {})
             case "GET", ["workRequests"]:
-                failed = self.world.made[query["resourceId"]].reason is not None
+                failed = self.world.made[query["resourceId"]].reason not in (None, "RECLAIMED")
                 return _json([_work_request(query["resourceId"], "FAILED" if failed else "SUCCEEDED")])
-            case "GET", ["workRequests", _, "errors"]:
-                when = "2026-01-01T00:00:00Z"
-                return _json([{"code": "InternalError", "message": "Out of host capacity.", "timestamp": when}])
+            case "GET", ["workRequests", request, "errors"]:
+                reason = self.world.made[request.removeprefix("request-")].reason
+                _, code, message = OCI_ERRORS["UNKNOWN" if reason == "TERMINATED" else str(reason)]
+                return _json([{"code": code, "message": message, "timestamp": "2026-01-01T00:00:00Z"}])
+            case "GET", ["computeCapacityReservations", name] if name in self.reservations:
+                return _json(_oci_reservation(name, self.reservations[name]))
+            case _, ["instanceConsoleHistories", *rest]:
+                return self._console_history(method, rest, query, body)
+            case "GET", ["computeCapacityReservations", _]:
+                raise CallFailed("NOT_FOUND", "")
             case _:
                 return Reply(404, b"", {})
 
     def refusal(self, failed: CallFailed) -> Reply:
-        status, code, message = OCI_ERRORS[failed.meaning]
-        return _json({"code": code, "message": message}, status)
+        return oci_error(*OCI_ERRORS[failed.meaning])
+
+    def bad_request(self, error: BadRequest) -> Reply:
+        return oci_error(400, error.code, str(error))
 
     def create(self, order: Order) -> str:
+        request = order[1]
+        name = json.loads(request.user_data).get("capacityReservationId")
+        if name:
+            reservation = self.reservations.get(name)
+            if reservation is None or reservation.expired:
+                raise CallFailed("NOT_FOUND", "")
+            # OCI documents no code for a full or mismatched reservation, so this is the least helpful one.
+            matches = (request.instance_type, request.zone) == (reservation.instance_type, reservation.zone)
+            usable = matches and reservation.used < reservation.count
+            require(usable, "InvalidParameter", "The reservation cannot be used.")
         return f"ocid1.instance.oc1.eu-frankfurt-1.{next(NUMBERS)}"
+
+    def _launch_instance(self, token: str, details: Mapping[str, Any]) -> Reply:
+        require(0 < len(token) <= 64, "InvalidParameter", "opc-retry-token must have 1 to 64 characters")
+        check_launch_instance(details)
+        made = self.world.launch((token, self._request(details), details["freeformTags"]))
+        reservation = self.reservations.get(details.get("capacityReservationId", ""))
+        if reservation is not None and made not in reservation.instances:
+            reservation.instances.append(made)
+        reply = _json({**self._instance(made), "lifecycleState": "PROVISIONING"})
+        self._fail_late(made)
+        return reply
+
+    def _console_history(self, method: str, path: list[str], query: Mapping[str, str], body: bytes) -> Reply:
+        match method, path:
+            case "POST", []:
+                details = json.loads(body)
+                check_oci_model(details, "CaptureConsoleHistoryDetails")
+                if details["instanceId"] not in self.world.made:
+                    raise CallFailed("NOT_FOUND", "")
+                history = f"ocid1.consolehistory.oc1.eu-frankfurt-1.{next(NUMBERS)}"
+                self.histories[history] = details["instanceId"]
+                return _json({"id": history, "instanceId": details["instanceId"], "lifecycleState": "REQUESTED"})
+            case "GET", [history] if history in self.histories:
+                return _json(
+                    {"id": history, "instanceId": self.histories[history], "lifecycleState": self.capture_state}
+                )
+            case "GET", [history, "data"] if history in self.histories and self.capture_state == "SUCCEEDED":
+                offset, length = int(query.get("offset", 0)), int(query.get("length", OCI_CONSOLE_DEFAULT_BYTES))
+                return Reply(200, self.console.encode()[offset : offset + length], {"Content-Type": "text/plain"})
+            case "DELETE", [history] if history in self.histories:
+                del self.histories[history]
+                return Reply(204, b"", {})
+            case _:
+                raise CallFailed("NOT_FOUND", "")
 
     def _request(self, details: Mapping[str, Any]) -> MachineRequest:
         return MachineRequest(
@@ -322,9 +544,19 @@ class OciSite(Site):
         )
 
     def _instance(self, made: Made) -> dict[str, Any]:
-        state = "TERMINATED" if made.ended else "RUNNING"
+        state = self.ended_state if made.ended else "RUNNING"
         created = datetime.fromtimestamp(made.launched_at, UTC).isoformat()
         return {**json.loads(made.request.user_data), "id": made.id, "lifecycleState": state, "timeCreated": created}
+
+
+def _oci_reservation(name: str, reservation: Reservation) -> dict[str, Any]:
+    config = {"instanceShape": reservation.instance_type, "reservedCount": reservation.count}
+    return {
+        "id": name,
+        "availabilityDomain": reservation.zone,
+        "lifecycleState": "DELETED" if reservation.expired else "ACTIVE",
+        "instanceReservationConfigs": [{**config, "usedCount": reservation.used}],
+    }
 
 
 def _work_request(machine: str, status: str) -> dict[str, Any]:
@@ -341,3 +573,13 @@ def _page(found: list[Any], query: Mapping[str, str]) -> Reply:
 
 def _json(value: object, status: int = 200) -> Reply:
     return Reply(status, json.dumps(value).encode(), {"Content-Type": "application/json"})
+
+
+def oci_error(status: int, code: str, message: str) -> Reply:
+    return _json({"code": code, "message": message}, status)
+
+
+OCI_BUSY = oci_error(409, "Conflict", "The instance is being modified. Try again later.")
+OCI_NOT_AUTHORIZED = oci_error(*OCI_ERRORS["NOT_FOUND"])
+"""A missing permission looks like a missing instance."""
+EC2_BUSY = ec2_error(400, "IncorrectInstanceState", "The instance is not in a state from which it can be terminated.")

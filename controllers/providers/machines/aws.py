@@ -22,11 +22,13 @@ from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
+    MAX_CONSOLE_CHARS,
     NODE_TAG,
     READ_SECONDS,
     CallFailed,
     Cloud,
     Meaning,
+    unexpected,
     unreadable,
 )
 
@@ -66,6 +68,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "IdempotentInstanceTerminated": "TERMINATED",
         "IdempotentParameterMismatch": "MISMATCH",
         "InvalidInstanceID.NotFound": "NOT_FOUND",
+        "IncorrectInstanceState": "LATER",
         "OperationNotPermitted": "PROTECTED",
         "InternalError": "UNKNOWN",
         "InternalFailure": "UNKNOWN",
@@ -81,6 +84,8 @@ NOT_SENT: tuple[tuple[type[Exception], Meaning], ...] = (
     (exceptions.NoCredentialsError, "CREDENTIALS"),
     (exceptions.PartialCredentialsError, "CREDENTIALS"),
     (exceptions.CredentialRetrievalError, "CREDENTIALS"),
+    (exceptions.TokenRetrievalError, "CREDENTIALS"),
+    (exceptions.SSOError, "CREDENTIALS"),
     (exceptions.ParamValidationError, "INVALID"),
     (exceptions.InvalidRegionError, "INVALID"),
     (exceptions.NoRegionError, "INVALID"),
@@ -182,6 +187,17 @@ class Aws(Cloud):
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
         return self._list(region, {f"tag:{key}": value for key, value in tags.items()})
 
+    def console_output(self, region: str, machine: str) -> str:
+        with _failures():
+            client = self._client(region)
+            try:
+                response = client.get_console_output(InstanceId=machine, Latest=True)
+            except exceptions.ClientError as error:
+                if error.response["Error"].get("Code") != "UnsupportedOperation":
+                    raise
+                response = client.get_console_output(InstanceId=machine)  # only Nitro instances have a live console
+            return str(response.get("Output", ""))[-MAX_CONSOLE_CHARS:]
+
     def _list(self, region: str, wanted: Mapping[str, str]) -> tuple[Machine, ...]:
         filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
         with _failures():
@@ -273,6 +289,8 @@ def _failures() -> Iterator[None]:
     """Turn the errors of boto3 into CallFailed."""
     try:
         yield
+    except CallFailed:
+        raise
     except exceptions.ClientError as error:
         code = str(error.response["Error"].get("Code", ""))
         status = error.response["ResponseMetadata"]["HTTPStatusCode"]
@@ -287,6 +305,8 @@ def _failures() -> Iterator[None]:
         raise unreadable("aws") from None
     except ValueError as error:
         raise CallFailed("UNKNOWN", str(error)) from None
+    except Exception as error:  # noqa: BLE001  credential providers raise OSError and RuntimeError, among others
+        raise unexpected("aws", error) from None
 
 
 def _sentence(error: exceptions.BotoCoreError) -> str:

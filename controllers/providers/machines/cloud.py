@@ -13,6 +13,7 @@ POOL_TAG, TIER_TAG, NODE_TAG = f"{TAG_PREFIX}pool", f"{TAG_PREFIX}tier", f"{TAG_
 ANY = "*"
 """In the tags of a list: the machine has the tag, with whatever value."""
 CONNECT_SECONDS, READ_SECONDS = 3.0, 20.0
+MAX_CONSOLE_CHARS = 65_536
 
 Meaning = Refusal | Literal["NOT_FOUND", "MISMATCH", "LATER", "THROTTLED", "UNKNOWN"]
 """What is known after a failed call.
@@ -34,6 +35,11 @@ class CallFailed(Exception):
 def unreadable(provider: str) -> CallFailed:
     """The failure of a call whose answer comes from another server, such as the page of a proxy."""
     return CallFailed("UNKNOWN", f"{provider} sent an answer that is not one of its API: check the region and endpoint")
+
+
+def unexpected(provider: str, error: Exception) -> CallFailed:
+    """The failure of a call for which the SDK raised an undocumented error. Its text may quote credentials."""
+    return CallFailed("UNKNOWN", f"the {provider} SDK failed with {type(error).__name__}")
 
 
 class Cloud(Protocol):
@@ -63,6 +69,13 @@ class Cloud(Protocol):
         The value `ANY` stands for every value.
         """
         ...
+
+    def console_output(self, region: str, machine: str) -> str:  # noqa: ARG002
+        """The last MAX_CONSOLE_CHARS of an instance's serial console; "" if there is no output, or no console.
+
+        The text is not redacted. The call can take many seconds, and should precede the termination.
+        """
+        return ""
 
 
 def has_tags(found: Mapping[str, str], wanted: Mapping[str, str]) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import base64
 import configparser
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from threading import Lock
 from types import MappingProxyType
 from typing import Any
@@ -19,12 +19,14 @@ from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
+    MAX_CONSOLE_CHARS,
     NODE_TAG,
     READ_SECONDS,
     CallFailed,
     Cloud,
     Meaning,
     has_tags,
+    unexpected,
     unreadable,
 )
 
@@ -58,8 +60,20 @@ STATES: Mapping[str, Any] = MappingProxyType(
         "TERMINATED": "ended",
     }
 )
+LATE_FAILURES: Mapping[Meaning, Refusal] = MappingProxyType(
+    {"NO_CAPACITY": "NO_CAPACITY", "QUOTA": "QUOTA", "CREDENTIALS": "CREDENTIALS", "NOT_FOUND": "INVALID"}
+)
+"""The reason for an instance's end, by the meaning of its work request's error."""
+INVALID_CODES = frozenset({"InvalidParameter", "MissingParameter", "RelatedResourceNotAuthorizedOrNotFound"})
+"""A work request's error has no HTTP status that would tell a bad request from an internal error."""
 PAGE = 500
-REASONS_KEPT = 10_000
+MAX_CACHED_REASONS = 10_000
+CONSOLE_HISTORY_BYTES = 1024 * 1024
+CONSOLE_CAPTURE_SECONDS = 10.0
+
+Ending = tuple[Refusal | None, str]
+"""The `reason` and `message` of an instance that has ended."""
+NO_REASON: Ending = (None, "")
 
 
 class Oci(Cloud):
@@ -75,6 +89,7 @@ class Oci(Cloud):
         endpoint: str | None = None,
         read_seconds: float = READ_SECONDS,
         page: int = PAGE,
+        capture_seconds: float = CONSOLE_CAPTURE_SECONDS,
     ) -> None:
         """`endpoint` replaces the addresses of every region."""
         oci.regions.skip_instance_metadata_service()
@@ -82,29 +97,36 @@ class Oci(Cloud):
         self.region = str(config["region"])
         self._compartment = compartment
         self._page = page
+        self._capture_seconds = capture_seconds
         self._options: dict[str, Any] = {
             "timeout": (CONNECT_SECONDS, read_seconds),
             "retry_strategy": oci.retry.NoneRetryStrategy(),
+            "circuit_breaker_strategy": oci.circuit_breaker.NoCircuitBreakerStrategy(),
             **({} if endpoint is None else {"service_endpoint": endpoint}),
         }
         self._lock = Lock()
         self._clients: dict[tuple[type, str], Any] = {}
-        self._reasons: dict[str, tuple[Refusal | None, str]] = {}
+        self._reasons: dict[str, Ending] = {}
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
         details = self._details(request, tags)
         with _failures():
             compute = self._client(ComputeClient, request.region)
-            return self._machine(request.region, compute.launch_instance(details, opc_retry_token=token).data)
+            return self._machines(request.region, [compute.launch_instance(details, opc_retry_token=token).data])[0]
 
     def terminate(self, region: str, machine: str) -> None:
         with _failures():
-            self._client(ComputeClient, region).terminate_instance(machine)
+            try:
+                self._client(ComputeClient, region).terminate_instance(machine)
+            except exceptions.ServiceError as error:
+                if error.code == "Conflict":  # another operation on the instance is in progress
+                    raise CallFailed("LATER", f"{error.code}: {error.message}") from None
+                raise
 
     def find(self, region: str, machine: str) -> Machine | None:
         try:
             with _failures():
-                return self._machine(region, self._client(ComputeClient, region).get_instance(machine).data)
+                return self._machines(region, [self._client(ComputeClient, region).get_instance(machine).data])[0]
         except CallFailed as failed:
             if failed.meaning == "NOT_FOUND":
                 return None
@@ -116,8 +138,36 @@ class Oci(Cloud):
         with _failures():
             compute = self._client(ComputeClient, region)
             found = self._every(compute.list_instances, limit=self._page, **named)
-            own = [one for one in found if has_tags(one.freeform_tags or {}, tags)]
-            return tuple(self._machine(region, one) for one in own)
+            return self._machines(region, (one for one in found if has_tags(one.freeform_tags or {}, tags)))
+
+    def console_output(self, region: str, machine: str) -> str:
+        """Capture a console history, wait for it, read it and delete it."""
+        with _failures():
+            compute = self._client(ComputeClient, region)
+            history = compute.capture_console_history(models.CaptureConsoleHistoryDetails(instance_id=machine)).data.id
+            try:
+                self._await_capture(compute, history)
+                content = compute.get_console_history_content(history, length=CONSOLE_HISTORY_BYTES).data
+            finally:
+                with suppress(CallFailed), _failures():
+                    compute.delete_console_history(history)
+            return bytes(content).decode(errors="replace")[-MAX_CONSOLE_CHARS:]
+
+    def _await_capture(self, compute: Any, history: str) -> None:
+        try:
+            captured = oci.wait_until(
+                compute,
+                compute.get_console_history(history),
+                "lifecycle_state",
+                ("SUCCEEDED", "FAILED"),
+                max_interval_seconds=2,
+                max_wait_seconds=self._capture_seconds,
+                fetch_func=lambda **_: compute.get_console_history(history),  # the default one retries for minutes
+            )
+        except exceptions.MaximumWaitTimeExceeded:
+            raise CallFailed("LATER", f"oci did not capture the console within {self._capture_seconds:g}s") from None
+        if captured.data.lifecycle_state == "FAILED":
+            raise CallFailed("LATER", "oci failed to capture the console")
 
     def _every(self, call: Callable[..., Any], **options: Any) -> list[Any]:
         """The items of all pages. The SDK's own way of paging retries every call for minutes."""
@@ -166,40 +216,56 @@ class Oci(Cloud):
             freeform_tags=dict(tags),
         )
 
-    def _machine(self, region: str, found: Any) -> Machine:
-        tags = found.freeform_tags or {}
-        state = STATES.get(found.lifecycle_state, "running")
-        reason, message = self._reason(region, found.id) if found.lifecycle_state == "TERMINATED" else (None, "")
-        return Machine(
-            provider_id=f"{region}/{found.id}",
-            node=tags.get(NODE_TAG, ""),
-            effect=tags.get(EFFECT_TAG, ""),
-            state=state,
-            launched_at=found.time_created.timestamp(),
-            reason=reason,
-            message=message,
-            tags=tags,
-            instance_type=found.shape,
-            zone=found.availability_domain or "",
-        )
+    def _machines(self, region: str, instances: Iterable[Any]) -> tuple[Machine, ...]:
+        """If work requests cannot be read, the instances are still listed, without the reasons for their ends."""
+        machines, readable = [], True
+        for instance in instances:
+            ending = self._reasons.get(instance.id)
+            if ending is None and readable and STATES.get(instance.lifecycle_state) == "ended":
+                try:
+                    ending = self._launch_failure(region, instance.id)
+                except CallFailed:
+                    readable = False
+            machines.append(_machine(region, instance, ending or NO_REASON))
+        return tuple(machines)
 
-    def _reason(self, region: str, machine: str) -> tuple[Refusal | None, str]:
-        """Why a machine has ended: the error of its launch, if that failed. Asked once for each machine."""
-        if machine in self._reasons:
-            return self._reasons[machine]
-        requests = self._client(WorkRequestClient, region)
-        try:
-            listed = self._every(requests.list_work_requests, resource_id=machine)
-            failed = [one.id for one in listed if one.status == "FAILED" and one.operation_type == "LaunchInstance"]
-            errors = requests.list_work_request_errors(failed[0]).data if failed else []
-        except (exceptions.ServiceError, exceptions.RequestException, exceptions.ConnectTimeout):
-            return None, ""  # that it has ended is known all the same
-        full = bool(errors) and meaning_of(errors[0].code, errors[0].message, 500) == "NO_CAPACITY"
-        if len(self._reasons) >= REASONS_KEPT:
-            self._reasons.clear()
-        found: tuple[Refusal | None, str] = ("NO_CAPACITY" if full else None, errors[0].message if errors else "")
-        self._reasons[machine] = found
-        return found
+    def _launch_failure(self, region: str, machine: str) -> Ending:
+        """The errors of the work request that launched an instance. They are cached once it has finished."""
+        with _failures():
+            client = self._client(WorkRequestClient, region)
+            requests = self._every(client.list_work_requests, resource_id=machine)
+            launch = next((request for request in requests if request.operation_type == "LaunchInstance"), None)
+            status = "SUCCEEDED" if launch is None else launch.status
+            errors = [] if launch is None or status == "SUCCEEDED" else client.list_work_request_errors(launch.id).data
+            ending = _ending(errors) if errors or status == "FAILED" else NO_REASON
+        if status in ("SUCCEEDED", "FAILED", "CANCELED"):
+            if len(self._reasons) >= MAX_CACHED_REASONS:
+                self._reasons.clear()
+            self._reasons[machine] = ending
+        return ending
+
+
+def _ending(errors: list[Any]) -> Ending:
+    meanings = (meaning_of(error.code, error.message, 500) for error in errors)
+    otherwise: Refusal = "INVALID" if any(error.code in INVALID_CODES for error in errors) else "TERMINATED"
+    reason = next((LATE_FAILURES[meaning] for meaning in meanings if meaning in LATE_FAILURES), otherwise)
+    return reason, "; ".join(f"{error.code}: {error.message}" for error in errors) or "its launch failed"
+
+
+def _machine(region: str, instance: Any, ending: Ending) -> Machine:
+    tags = instance.freeform_tags or {}
+    return Machine(
+        provider_id=f"{region}/{instance.id}",
+        node=tags.get(NODE_TAG, ""),
+        effect=tags.get(EFFECT_TAG, ""),
+        state=STATES.get(instance.lifecycle_state, "running"),
+        launched_at=instance.time_created.timestamp(),
+        reason=ending[0],
+        message=ending[1],
+        tags=tags,
+        instance_type=instance.shape,
+        zone=instance.availability_domain or "",
+    )
 
 
 def read_config(path: str, profile: str) -> dict[str, Any]:
@@ -234,6 +300,8 @@ def _failures() -> Iterator[None]:
     """Turn the errors of the SDK into CallFailed. Their own texts have the whole request in them."""
     try:
         yield
+    except CallFailed:
+        raise
     except exceptions.ServiceError as error:
         text = str(error.message or "no message")
         if error.code is None and error.message:
@@ -249,3 +317,5 @@ def _failures() -> Iterator[None]:
         raise unreadable("oci") from None
     except ValueError as error:
         raise CallFailed("UNKNOWN", str(error)) from None
+    except Exception as error:  # noqa: BLE001  the SDK lets errors of its libraries through
+        raise unexpected("oci", error) from None
