@@ -14,8 +14,8 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from rmctl.resources.canonical_json import canonical
-from rmctl.resources.kinds.pool import RootVolume
-from rmctl.resources.model import Count, Frozen, Text
+from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
+from rmctl.resources.model import Bool, Count, Frozen, Text
 from rmctl.resources.records.effect import Effect
 
 RUN, TERMINATE = "RunMachine", "TerminateMachine"
@@ -57,7 +57,10 @@ REFUSALS: Mapping[Refusal, str] = MappingProxyType(
 
 
 class MachineRequest(Frozen):
-    """Everything that a launch sends, but the join token. Equal requests of one effect are one machine."""
+    """Everything that a launch sends, but the join token. Equal requests of one effect are one machine.
+
+    Effects store it without its defaults. A new field's default must therefore leave the provider's call unchanged.
+    """
 
     node: Text
     pool: Text
@@ -67,13 +70,18 @@ class MachineRequest(Frozen):
     subnet: Text | None = None
     instance_type: Text
     launch_mode: Literal["on-demand", "spot", "reserved"] = "on-demand"
-    image: Text
+    capacity_reservation: Text | None = None
+    launch_template: LaunchTemplate | None = None
+    image: Text = ""
+    """Empty for the image of the launch template."""
+    containers: Bool = False
+    """Whether the instance runs containers, which then need to reach its role's credentials."""
     security_groups: tuple[Text, ...] = ()
     instance_profile: Text | None = None
     root_volume: RootVolume | None = None
     tags: dict[Text, Text] = Field(default_factory=dict)
     vcpus: Count = 0
-    """For a type of OCI whose size can be chosen; 0 for others."""
+    """With `memory_mib`, the nominal size to request for a flexible OCI shape; 0 for other types."""
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
     user_data: Text = ""
     """The script of the first boot: see `boot_script`."""

@@ -63,7 +63,12 @@ def _take(form: dict[str, str], shape: Any, path: str) -> Any:
         return items
     text = form.pop(path)
     allowed = ("true", "false") if shape.type_name == "boolean" else getattr(shape, "enum", ())
-    require(not allowed or text in allowed, "InvalidParameterValue", f"{path} cannot be {text}")
+    # moto checks instance types, with the error code of each action.
+    require(
+        not allowed or shape.name == "InstanceType" or text in allowed,
+        "InvalidParameterValue",
+        f"{path} cannot be {text}",
+    )
     return text == "true" if shape.type_name == "boolean" else int(text) if shape.type_name == "integer" else text
 
 

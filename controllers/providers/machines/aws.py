@@ -31,6 +31,9 @@ from rmctl.controllers.providers.machines.cloud import (
     unexpected,
     unreadable,
 )
+from rmctl.controllers.providers.machines.ec2_parameters import Template, run_parameters, template_error
+from rmctl.controllers.providers.machines.reservations import Reservation, reservation_refusals
+from rmctl.resources.kinds.launch_rules import SSM_PREFIX
 
 MEANINGS: Mapping[str, Meaning] = MappingProxyType(
     {
@@ -43,6 +46,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "InsufficientCapacityOnHost": "NO_CAPACITY",
         "UnfulfillableCapacity": "NO_CAPACITY",
         "ReservationCapacityExceeded": "NO_CAPACITY",
+        "InvalidCapacityReservationId.NotFound": "NO_CAPACITY",  # EC2 forgets expired reservations
         "SpotMaxPriceTooLow": "NO_CAPACITY",
         "InsufficientFreeAddressesInSubnet": "SUBNET_FULL",
         "Unsupported": "NOT_OFFERED",
@@ -59,11 +63,15 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "AuthFailure": "CREDENTIALS",
         "AuthFailure.ServiceLinkedRoleCreationNotPermitted": "CREDENTIALS",
         "UnauthorizedOperation": "CREDENTIALS",
+        "AccessDeniedException": "CREDENTIALS",  # this and the next two are Systems Manager's
+        "UnrecognizedClientException": "CREDENTIALS",
+        "ExpiredTokenException": "CREDENTIALS",
         "SignatureDoesNotMatch": "CREDENTIALS",
         "ExpiredToken": "CREDENTIALS",
         "RequestExpired": "CREDENTIALS",
         "RequestLimitExceeded": "THROTTLED",
         "Throttling": "THROTTLED",
+        "ThrottlingException": "THROTTLED",
         "EC2ThrottledException": "THROTTLED",
         "IdempotentInstanceTerminated": "TERMINATED",
         "IdempotentParameterMismatch": "MISMATCH",
@@ -123,7 +131,6 @@ STATES: Mapping[str, Any] = MappingProxyType({"pending": "starting", "stopping":
 ENDED = frozenset({"shutting-down", "terminated"})
 PAGE = 1000
 ROLE_ATTEMPTS = 2
-TAGGED = ("instance", "volume", "network-interface")
 
 
 class Aws(Cloud):
@@ -167,14 +174,20 @@ class Aws(Cloud):
             retries={"total_max_attempts": 1}, connect_timeout=CONNECT_SECONDS, read_timeout=read_seconds
         )
         self._lock = Lock()
-        self._clients: dict[str, Any] = {}
+        self._clients: dict[tuple[str, str], Any] = {}
+        self._templates: dict[tuple[str, str, int], Template] = {}
         self._root_devices: dict[tuple[str, str], str] = {}
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
-        with _failures():
-            client = self._client(request.region)
-            order = self._order(client, request, tags)
-            answer = client.run_instances(ClientToken=token, **order)
+        with _lookups():
+            template = self._template(request)
+            image = request.image or template.get("ImageId")
+            if not image and request.launch_template is not None:
+                raise template_error(request, "has no image; set one there, or set machine.image")
+            root_device = None if request.root_volume is None else self._root_device(request.region, image or "")
+        parameters = run_parameters(request, tags, template, root_device)
+        with reservation_refusals(request, self._reservation), _failures():
+            answer = self._client(request.region).run_instances(ClientToken=token, **parameters)
             return self._machine(request.region, answer["Instances"][0])
 
     def terminate(self, region: str, machine: str) -> None:
@@ -210,61 +223,64 @@ class Aws(Cloud):
                 for one in reservation["Instances"]
             )
 
-    def _client(self, region: str) -> Any:
+    def _client(self, region: str, service: str = "ec2") -> Any:
         """Clients are thread-safe, but not the session that makes them."""
         with self._lock:
-            client = self._clients.get(region)
+            client = self._clients.get((region, service))
             if client is None:
                 client = self._session.client(
-                    "ec2", region_name=region, endpoint_url=self._endpoint, config=self._config
+                    service, region_name=region, endpoint_url=self._endpoint, config=self._config
                 )
-                self._clients[region] = client
+                self._clients[region, service] = client
             return client
 
-    def _order(self, client: Any, request: MachineRequest, tags: Mapping[str, str]) -> dict[str, Any]:
-        """The parameters of RunInstances, but the token. Equal requests have equal parameters."""
-        listed = [{"Key": key, "Value": value} for key, value in sorted(tags.items())]
-        order: dict[str, Any] = {
-            "MinCount": 1,
-            "MaxCount": 1,
-            "ImageId": request.image,
-            "InstanceType": request.instance_type,
-            "InstanceInitiatedShutdownBehavior": "terminate",
-            "MetadataOptions": {"HttpTokens": "required", "HttpPutResponseHopLimit": 1},
-            "TagSpecifications": [{"ResourceType": kind, "Tags": listed} for kind in TAGGED],
-        }
-        if request.subnet:
-            order["SubnetId"] = request.subnet
-        elif request.zone:
-            order["Placement"] = {"AvailabilityZone": request.zone}
-        if request.security_groups:
-            order["SecurityGroupIds"] = list(request.security_groups)
-        if request.instance_profile:
-            kind = "Arn" if request.instance_profile.startswith("arn:") else "Name"
-            order["IamInstanceProfile"] = {kind: request.instance_profile}
-        if request.user_data:
-            order["UserData"] = request.user_data
-        if request.launch_mode == "spot":
-            once = {"SpotInstanceType": "one-time", "InstanceInterruptionBehavior": "terminate"}
-            order["InstanceMarketOptions"] = {"MarketType": "spot", "SpotOptions": once}
-        if request.root_volume is not None:
-            volume = request.root_volume
-            disk = {"VolumeSize": volume.size_gib, "VolumeType": volume.type, "DeleteOnTermination": True}
-            if volume.iops is not None:
-                disk["Iops"] = volume.iops
-            device = self._root_device(client, request)
-            order["BlockDeviceMappings"] = [{"DeviceName": device, "Ebs": disk}]
-        return order
+    def _template(self, request: MachineRequest) -> Template:
+        """A numbered version is immutable, so every retry reads the same data, and the cache never expires."""
+        reference = request.launch_template
+        if reference is None:
+            return {}
+        key = (request.region, reference.id, reference.version)
+        if key not in self._templates:
+            versions = self._client(request.region).describe_launch_template_versions(
+                LaunchTemplateId=reference.id, Versions=[str(reference.version)]
+            )["LaunchTemplateVersions"]
+            if not versions:
+                raise template_error(request, f"does not exist in {request.region}")
+            self._templates[key] = versions[0].get("LaunchTemplateData", {})
+        return self._templates[key]
 
-    def _root_device(self, client: Any, request: MachineRequest) -> str:
-        """The name of the root volume, which is a property of the image."""
-        key = (request.region, request.image)
-        if key not in self._root_devices:
-            images = client.describe_images(ImageIds=[request.image])["Images"]
+    def _root_device(self, region: str, image: str) -> str:
+        """The device name of the image's root volume.
+
+        A parameter is resolved only for this purpose. The launch still names the parameter, whose value may change
+        between retries.
+        """
+        if image.startswith(SSM_PREFIX):
+            image = self._parameter(region, image.removeprefix(SSM_PREFIX))
+        if (region, image) not in self._root_devices:
+            images = self._client(region).describe_images(ImageIds=[image])["Images"]
             if not images:
-                raise CallFailed("INVALID", f"request.image: {request.image} does not exist in {request.region}")
-            self._root_devices[key] = images[0]["RootDeviceName"]
-        return self._root_devices[key]
+                raise CallFailed("INVALID", f"request.image: {image} does not exist in {region}")
+            self._root_devices[region, image] = images[0]["RootDeviceName"]
+        return self._root_devices[region, image]
+
+    def _parameter(self, region: str, name: str) -> str:
+        client = self._client(region, "ssm")
+        try:
+            return str(client.get_parameter(Name=name)["Parameter"]["Value"])
+        except (client.exceptions.ParameterNotFound, client.exceptions.ParameterVersionNotFound):
+            raise CallFailed("INVALID", f"request.image: the parameter {name} does not exist in {region}") from None
+
+    def _reservation(self, region: str, name: str) -> Reservation | None:
+        """None for a resource group, whose reservations are not looked up."""
+        if name.startswith("arn:"):
+            return None
+        with _failures():
+            response = self._client(region).describe_capacity_reservations(CapacityReservationIds=[name])
+            reservation = response["CapacityReservations"][0]
+            state, available = reservation["State"], reservation["AvailableInstanceCount"]
+            zone = reservation["AvailabilityZone"]
+            return Reservation(state, state == "active", zone, {reservation["InstanceType"]: available})
 
     def _machine(self, region: str, found: Mapping[str, Any]) -> Machine:
         tags = {tag["Key"]: tag["Value"] for tag in found.get("Tags", ())}
@@ -282,6 +298,16 @@ class Aws(Cloud):
             instance_type=found["InstanceType"],
             zone=found.get("Placement", {}).get("AvailabilityZone", ""),
         )
+
+
+@contextmanager
+def _lookups() -> Iterator[None]:
+    """The calls that precede a launch. Whatever becomes of them, no instance was launched."""
+    try:
+        with _failures():
+            yield
+    except CallFailed as failed:
+        raise CallFailed("LATER" if failed.meaning == "UNKNOWN" else failed.meaning, str(failed)) from None
 
 
 @contextmanager

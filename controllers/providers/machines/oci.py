@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import configparser
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from threading import Lock
@@ -29,6 +30,7 @@ from rmctl.controllers.providers.machines.cloud import (
     unexpected,
     unreadable,
 )
+from rmctl.controllers.providers.machines.reservations import Reservation, reservation_refusals
 
 MEANINGS: Mapping[str, Meaning] = MappingProxyType(
     {
@@ -110,7 +112,7 @@ class Oci(Cloud):
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
         details = self._details(request, tags)
-        with _failures():
+        with reservation_refusals(request, self._reservation), _failures():
             compute = self._client(ComputeClient, request.region)
             return self._machines(request.region, [compute.launch_instance(details, opc_retry_token=token).data])[0]
 
@@ -191,6 +193,8 @@ class Oci(Cloud):
                 raise CallFailed("INVALID", f"request.{field}: required for OCI")
         if request.instance_profile:
             raise CallFailed("INVALID", "request.instanceProfile: OCI has none; use a dynamic group")
+        if request.launch_template is not None:
+            raise CallFailed("INVALID", "request.launchTemplate: OCI has none")
         size = request.vcpus or request.memory_mib
         return models.LaunchInstanceDetails(
             availability_domain=request.zone,
@@ -202,7 +206,11 @@ class Oci(Cloud):
             )
             if size
             else None,
-            source_details=models.InstanceSourceViaImageDetails(image_id=request.image),
+            source_details=models.InstanceSourceViaImageDetails(
+                image_id=request.image,
+                boot_volume_size_in_gbs=None if request.root_volume is None else request.root_volume.size_gib,
+            ),
+            capacity_reservation_id=request.capacity_reservation,
             create_vnic_details=models.CreateVnicDetails(
                 subnet_id=request.subnet, nsg_ids=list(request.security_groups)
             ),
@@ -215,6 +223,16 @@ class Oci(Cloud):
             metadata={"user_data": base64.b64encode(request.user_data.encode()).decode()} if request.user_data else {},
             freeform_tags=dict(tags),
         )
+
+    def _reservation(self, region: str, name: str) -> Reservation:
+        with _failures():
+            reservation = self._client(ComputeClient, region).get_compute_capacity_reservation(name).data
+            available: Counter[str] = Counter()
+            for config in reservation.instance_reservation_configs or ():
+                available[config.instance_shape] += config.reserved_count - config.used_count
+            state = reservation.lifecycle_state
+            usable = state not in ("CREATING", "DELETING", "DELETED")
+            return Reservation(state.lower(), usable, reservation.availability_domain, available)
 
     def _machines(self, region: str, instances: Iterable[Any]) -> tuple[Machine, ...]:
         """If work requests cannot be read, the instances are still listed, without the reasons for their ends."""

@@ -1,0 +1,56 @@
+"""Recognises the refusal of a launch whose capacity reservation cannot take the instance.
+
+Neither provider documents an error code for every such case. After a refusal, the reservation itself is read instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.providers.machines.cloud import CallFailed
+
+AMBIGUOUS = frozenset({"INVALID", "NOT_FOUND", "QUOTA", "NOT_OFFERED"})
+
+
+@dataclass(frozen=True)
+class Reservation:
+    state: str
+    """The provider's word, in lower case."""
+    usable: bool
+    zone: str
+    available: Mapping[str, int]
+    """The number of unused instances, by instance type."""
+
+
+@contextmanager
+def reservation_refusals(request: MachineRequest, find: Callable[[str, str], Reservation | None]) -> Iterator[None]:
+    """Turn a refusal into NO_CAPACITY if the request's reservation explains it. `find` takes a region and an ID."""
+    try:
+        yield
+    except CallFailed as failed:
+        name = request.capacity_reservation
+        if name is None or failed.meaning not in AMBIGUOUS:
+            raise
+        try:
+            reservation = find(request.region, name)
+        except CallFailed:
+            raise failed from None
+        obstacle = None if reservation is None else _obstacle(reservation, request)
+        if obstacle is None:
+            raise
+        raise CallFailed("NO_CAPACITY", f"capacity reservation {name} {obstacle} ({failed})") from None
+
+
+def _obstacle(reservation: Reservation, request: MachineRequest) -> str | None:
+    if not reservation.usable:
+        return f"is {reservation.state}"
+    if request.zone and request.zone != reservation.zone:
+        return f"is in {reservation.zone}, not in {request.zone}"
+    if request.instance_type not in reservation.available:
+        return f"does not cover {request.instance_type}"
+    if reservation.available[request.instance_type] <= 0:
+        return f"has no unused {request.instance_type}"
+    return None

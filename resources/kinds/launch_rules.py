@@ -1,0 +1,145 @@
+"""Rules for a tier's launch settings: the values that each provider accepts, and the fields that it lacks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Iterator, Mapping
+from types import MappingProxyType
+
+from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume, Tier
+from rmctl.resources.model import Finding, quoted
+from rmctl.resources.oci_shapes import flexible_size, is_flexible
+
+SSM_PREFIX = "resolve:ssm:"
+"""Marks an image that is named by a Systems Manager parameter."""
+EBS_SIZES_GIB: Mapping[str, tuple[int, int]] = MappingProxyType(
+    {"gp3": (1, 65_536), "gp2": (1, 16_384), "io2": (4, 65_536), "io1": (4, 16_384), "standard": (1, 1024)}
+)
+"""By the volume types from which an instance can boot."""
+EBS_IOPS: Mapping[str, tuple[int, int]] = MappingProxyType(
+    {"gp3": (3000, 80_000), "io2": (100, 256_000), "io1": (100, 64_000)}
+)
+OCI_SIZES_GIB = (50, 32_768)
+AWS_MAX_TAG_KEY, AWS_MAX_TAG_VALUE = 127, 256
+TEMPLATE_ID = re.compile(r"lt-[0-9a-f]+")
+RESERVATION_FORMATS: Mapping[str, tuple[re.Pattern[str], str]] = MappingProxyType(
+    {
+        "aws": (
+            re.compile(r"cr-[0-9a-f]+|arn:aws[a-z-]*:resource-groups:[a-z0-9-]+:\d+:group/\S+"),
+            "an ID such as cr-0123456789abcdef0, or the ARN of a resource group",
+        ),
+        "oci": (re.compile(r"ocid1\.capacityreservation\.\S+"), "an OCID such as ocid1.capacityreservation.oc1.…"),
+    }
+)
+
+
+def launch_findings(tier: Tier) -> Iterator[Finding]:
+    """The launch settings that a new manifest must not have."""
+    machine = tier.machine or Machine()
+    if tier.kind == "aws":
+        yield from _aws(machine, tier.root_volume)
+    elif tier.kind == "oci":
+        yield from _oci(machine, tier.root_volume)
+    yield from _reservation(tier, machine.capacity_reservation)
+
+
+def launch_warnings(spec: PoolSpec) -> Iterator[str]:
+    """The settings that are accepted, because earlier releases accepted them, but do not have the expected effect."""
+    for index, tier in enumerate(spec.tiers):
+        if tier.machine is not None:
+            yield from (f"spec.tiers[{index}].{warning}" for warning in _warnings(tier, tier.machine))
+
+
+def size_key(tier: Tier, shape: InstanceShape) -> Hashable:
+    """What tells two entries of `candidateInstanceTypes` apart: the name, and for a flexible shape also its size."""
+    if tier.kind == "oci" and is_flexible(shape.instance_type):
+        return shape.instance_type, int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib
+    return shape.instance_type
+
+
+def _aws(machine: Machine, volume: RootVolume | None) -> Iterator[Finding]:
+    template = machine.launch_template
+    if template is not None and not TEMPLATE_ID.fullmatch(template.id):
+        message = f"expected an ID such as lt-0123456789abcdef0, got {quoted(template.id)}"
+        yield Finding("machine.launchTemplate.id", template.id, message)
+    for key, value in machine.tags.items():
+        for part, text, limit in (("key", key, AWS_MAX_TAG_KEY), ("value", value, AWS_MAX_TAG_VALUE)):
+            if len(text) > limit:
+                message = f"the {part} of {quoted(key)} has {len(text)} characters; aws allows at most {limit}"
+                yield Finding("machine.tags", text, message)
+    if volume is not None:
+        yield from _ebs_volume(volume, has_template=template is not None)
+
+
+def _ebs_volume(volume: RootVolume, *, has_template: bool) -> Iterator[Finding]:
+    if volume.type not in EBS_SIZES_GIB:
+        yield Finding("rootVolume.type", volume.type, f"{quoted(volume.type)} is not one of {', '.join(EBS_SIZES_GIB)}")
+        return
+    yield from _range("rootVolume.sizeGiB", volume.size_gib, EBS_SIZES_GIB[volume.type], volume.type)
+    if volume.iops is not None and volume.type in EBS_IOPS:
+        yield from _range("rootVolume.iops", volume.iops, EBS_IOPS[volume.type], volume.type)
+    elif volume.iops is not None:
+        message = f"got {volume.iops}, but only {', '.join(EBS_IOPS)} have provisioned IOPS, not {volume.type}"
+        yield Finding("rootVolume.iops", volume.iops, message)
+    elif volume.type in ("io1", "io2") and not has_template:
+        low, high = EBS_IOPS[volume.type]
+        yield Finding("rootVolume.iops", None, f"required for {volume.type}: {low} to {high}")
+
+
+def _oci(machine: Machine, volume: RootVolume | None) -> Iterator[Finding]:
+    if machine.launch_template is not None:
+        yield _aws_only("machine.launchTemplate", machine.launch_template.id, "use the other fields of machine")
+    if machine.instance_profile is not None:
+        yield _aws_only("machine.instanceProfile", machine.instance_profile, "grant access through a dynamic group")
+    if machine.image is not None and machine.image.startswith(SSM_PREFIX):
+        yield _aws_only("machine.image", machine.image, "use the OCID of an image")
+    if volume is None:
+        return
+    yield from _range("rootVolume.sizeGiB", volume.size_gib, OCI_SIZES_GIB, "oci")
+    if "type" in volume.model_fields_set:
+        yield _aws_only("rootVolume.type", volume.type, "set only sizeGiB")
+    if volume.iops is not None:
+        yield _aws_only("rootVolume.iops", volume.iops, "set only sizeGiB")
+
+
+def _reservation(tier: Tier, reservation: str | None) -> Iterator[Finding]:
+    field = "machine.capacityReservation"
+    if reservation is None or tier.kind not in RESERVATION_FORMATS:
+        return
+    pattern, expected = RESERVATION_FORMATS[tier.kind]
+    if not pattern.fullmatch(reservation):
+        yield Finding(field, reservation, f"expected {expected}, got {quoted(reservation)}")
+    elif tier.launch_mode != "reserved":
+        message = f"{quoted(reservation)} requires launchMode: reserved, but the tier has {tier.launch_mode}"
+        yield Finding(field, reservation, message)
+
+
+def _warnings(tier: Tier, machine: Machine) -> Iterator[str]:
+    name = quoted(tier.name)
+    if tier.launch_mode == "reserved" and machine.capacity_reservation is None:
+        outcome = f"tier {name} launches like on-demand despite launchMode: reserved"
+        yield f"machine.capacityReservation: not set, so {outcome}; name the reservation to launch into"
+    if tier.kind != "oci":
+        return
+    for field, values, needed in (
+        ("zones", tier.zones, "an availability domain"),
+        ("machine.subnets", machine.subnets, "a subnet"),
+    ):
+        if not values:
+            yield f"{field}: not set, so every launch of tier {name} fails; oci requires {needed}"
+    for index, shape in enumerate(tier.candidate_instance_types):
+        size = flexible_size(shape)
+        if is_flexible(shape.instance_type) and size.capped:
+            limit = f"oci allows at most {size.memory_gb} GB with {size.vcpus} vCPU, part of which the kernel uses"
+            field = f"candidateInstanceTypes[{index}].memoryMiB"
+            yield f"{field}: instances may have less than {shape.memory_mib}: {limit}; lower it, or raise totalCapacity"
+
+
+def _range(field: str, value: int, limits: tuple[int, int], subject: str) -> Iterator[Finding]:
+    low, high = limits
+    if not low <= value <= high:
+        yield Finding(field, value, f"must be between {low} and {high} for {subject}, got {value}")
+
+
+def _aws_only(field: str, value: str | int, remedy: str) -> Finding:
+    return Finding(field, value, f"{quoted(value)} is supported only on aws; on oci, {remedy}")
