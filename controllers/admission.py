@@ -20,6 +20,7 @@ from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.interruption import InterruptionSpec
 from rmctl.resources.kinds.job_entry import SecretKey, member_name
 from rmctl.resources.kinds.job_references import PREFIX, JobReference, job_references
+from rmctl.resources.kinds.launch_rules import launch_warnings
 from rmctl.resources.kinds.node import NodeSpec, SpareSpec
 from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
 from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, LEAST_FENCE_SECONDS, Disconnect, PoolSpec
@@ -93,6 +94,7 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
         problems, warnings = _alert(ref, spec, lookups)
     elif isinstance(spec, PoolSpec):
         problems, warnings = _pool_itself(ref, spec, lookups), _tiers_without_machine(spec)
+        warnings += launch_warnings(spec)
     else:
         problems = rule(ref, spec, lookups) if rule else []
     if problems:

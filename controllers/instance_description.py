@@ -14,6 +14,7 @@ from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
+from rmctl.resources.oci_shapes import FlexibleSize, flexible_size, is_flexible
 from rmctl.resources.records.machine import planned_gpus
 from rmctl.resources.tier_catalog import TierCatalog
 
@@ -85,7 +86,8 @@ def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
 def launch_request(node: Node, instance: InstanceDescription, server: str, default_region: str) -> MachineRequest:
     """Everything that the provider is told. `server` is the address to which the agent connects."""
     spec, machine, shape = node.spec, instance.machine, instance.shape
-    sized = spec.provider == "oci"
+    flexible = spec.provider == "oci" and is_flexible(shape.instance_type, instance.flexible)
+    size = flexible_size(shape) if flexible else FlexibleSize(0, 0)
     return MachineRequest(
         node=node.name,
         pool=spec.pool,
@@ -95,12 +97,15 @@ def launch_request(node: Node, instance: InstanceDescription, server: str, defau
         subnet=spec.subnet,
         instance_type=shape.instance_type,
         launch_mode=instance.launch_mode,
+        capacity_reservation=machine.capacity_reservation if instance.launch_mode == "reserved" else None,
+        launch_template=machine.launch_template,
         image=machine.image or "",
+        containers=machine.containers,
         security_groups=machine.security_groups,
         instance_profile=machine.instance_profile,
         root_volume=instance.root_volume,
         tags=machine.tags,
-        vcpus=int(shape.total_capacity) if sized else 0,
-        memory_mib=shape.memory_mib if sized else 0,
+        vcpus=size.vcpus,
+        memory_mib=size.memory_gb * 1024,
         user_data=boot_script(machine, server, agent_flags(node, instance)),
     )

@@ -61,14 +61,14 @@ class InstanceShape(Frozen):
 
 
 class RootVolume(Frozen):
-    """The boot volume of an EC2 instance."""
+    """The boot volume of an instance."""
 
     size_gib: Annotated[Int, Field(ge=1, alias="sizeGiB")]
     """The size of the volume."""
     type: Text = "gp3"
-    """The EBS volume type: `gp3`, `gp2`, `io2`, `io1` or `standard`."""
+    """The EBS volume type: `gp3`, `gp2`, `io2`, `io1` or `standard`. For `aws` only."""
     iops: Count | None = None
-    """The provisioned I/O operations per second."""
+    """The provisioned I/O operations per second, for `aws` only."""
 
 
 class Install(Frozen):
@@ -86,7 +86,8 @@ class LaunchTemplate(Frozen):
     id: Text
     """The ID of the template, such as `lt-0123456789abcdef0`."""
     version: Annotated[Int, Field(ge=1)]
-    """The number of the version to launch."""
+    """The number of the version to launch. `$Latest` and `$Default` are not supported, because they can change between
+    the retries of a launch."""
 
 
 class Machine(Frozen):
@@ -111,7 +112,8 @@ class Machine(Frozen):
     launch_template: LaunchTemplate | None = None
     """A launch template for the settings that have no field here, for `aws` only."""
     capacity_reservation: Text | None = None
-    """The capacity reservation that `launchMode: reserved` launches into."""
+    """The capacity reservation that `launchMode: reserved` launches into: its ID, or on AWS also the ARN of a resource
+    group."""
     subnets: tuple[Text, ...] = ()
     """The subnets to launch in. On AWS they are tried in order; on OCI the first is used."""
     security_groups: tuple[Text, ...] = ()
@@ -139,14 +141,15 @@ class Tier(Frozen):
     packing_strategy: Literal["binpack", "spread"] = "binpack"
     """`binpack` prefers the fullest node that fits; `spread` prefers the emptiest."""
     launch_mode: Literal["on-demand", "spot", "reserved"] = "on-demand"
-    """`spot` launches spot instances on AWS and preemptible instances on OCI. `reserved` launches like `on-demand`."""
+    """`spot` launches spot instances on AWS and preemptible instances on OCI. `reserved` launches into
+    `machine.capacityReservation`."""
     reliability: Literal["durable", "interruptible"] | None = None
     """Whether the provider may reclaim the tier's nodes, for the bundle condition `ResilienceDegraded`. Defaults to
     `interruptible` for `spot`, otherwise `durable`."""
     max_nodes: Count | None = None
     """The node count at which the tier stops launching instances. If unset, there is no limit."""
     root_volume: RootVolume | None = None
-    """The boot volume, for `aws` only. Defaults to that of the image."""
+    """The boot volume. Defaults to that of the image."""
     placement_lead_ms: Count | None = None
     """How long before its start time a job may be scheduled; the pool uses the largest value of its tiers. Defaults to
     0 for `local-servers`, otherwise 300000."""
@@ -543,8 +546,8 @@ def _ranking(levels: object) -> Iterator[BrokenRule]:
 
 def _tier(where: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:
     kind, elastic = tier.get("kind"), tier.get("scaleOut") == "elastic"
-    if tier.get("rootVolume") is not None and kind in ("oci", "local-servers"):
-        yield BrokenRule(f"{where}.rootVolume", "only for tiers of kind aws", "rootVolumeNotAws")
+    if tier.get("rootVolume") is not None and kind == "local-servers":
+        yield BrokenRule(f"{where}.rootVolume", "only for tiers of kind aws or oci", "rootVolumeNotAws")
     if elastic and kind == "local-servers":
         yield BrokenRule(f"{where}.scaleOut", "local servers cannot be launched; use fixed", "localServersNotElastic")
     if elastic and all(tier.get(field) in (None, [], ()) for field in ("candidateInstanceTypes", "instanceTypes")):

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
-from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume, Tier
+from rmctl.resources.kinds.launch_rules import launch_findings, size_key
+from rmctl.resources.kinds.pool import Machine, Tier
 from rmctl.resources.model import Finding, quoted
 from rmctl.resources.names import capability_problem, label_problem
 
-ROOT_VOLUME_TYPES = ("gp3", "gp2", "io2", "io1", "standard")
-"""The types of EBS volumes from which a machine can boot."""
 AWS_TAG_PREFIX = "aws:"
 
 
@@ -21,9 +20,8 @@ def tier_findings(tier: Tier) -> Iterator[Finding]:
         yield Finding("name", tier.name, f"{problem}, got {quoted(tier.name)}")
     yield from _word("region", tier.region)
     yield from _words("zones", tier.zones)
-    yield from _types(tier.candidate_instance_types)
-    if tier.root_volume is not None:
-        yield from _root_volume(tier.root_volume)
+    yield from _types(tier)
+    yield from launch_findings(tier)
     if tier.machine is not None:
         yield from _machine(tier.machine, tier.kind)
 
@@ -40,28 +38,24 @@ def _word(field: str, value: str | None) -> Iterator[Finding]:
         yield Finding(field, value, f"expected a name without spaces, got {quoted(value)}")
 
 
-def _repeated(field: str, values: Sequence[str], part: str = "") -> Iterator[Finding]:
+def _repeated(field: str, values: Sequence[str]) -> Iterator[Finding]:
     for index, value in enumerate(values):
         if value in values[:index]:
-            yield Finding(f"{field}[{index}]{part}", value, f"{quoted(value)} is named twice")
+            yield Finding(f"{field}[{index}]", value, f"{quoted(value)} is named twice")
 
 
-def _types(shapes: Iterable[InstanceShape]) -> Iterator[Finding]:
+def _types(tier: Tier) -> Iterator[Finding]:
     field = "candidateInstanceTypes"
-    listed = tuple(shapes)
-    for index, shape in enumerate(listed):
-        yield from _word(f"{field}[{index}].instanceType", shape.instance_type)
+    keys = [size_key(tier, shape) for shape in tier.candidate_instance_types]
+    for index, shape in enumerate(tier.candidate_instance_types):
+        path = f"{field}[{index}].instanceType"
+        yield from _word(path, shape.instance_type)
+        if keys[index] in keys[:index]:
+            yield Finding(path, shape.instance_type, f"{quoted(shape.instance_type)} is named twice")
         for number, name in enumerate(shape.capabilities):
             problem = None if name == WHOLE_GPU else capability_problem(name)
             if problem is not None:
                 yield Finding(f"{field}[{index}].capabilities[{number}]", name, f"{problem}, got {quoted(name)}")
-    yield from _repeated(field, [shape.instance_type for shape in listed], ".instanceType")
-
-
-def _root_volume(volume: RootVolume) -> Iterator[Finding]:
-    if volume.type not in ROOT_VOLUME_TYPES:
-        message = f"{quoted(volume.type)} is not one of {', '.join(ROOT_VOLUME_TYPES)}"
-        yield Finding("rootVolume.type", volume.type, message)
 
 
 def _machine(machine: Machine, kind: str) -> Iterator[Finding]:

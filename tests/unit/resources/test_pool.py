@@ -145,11 +145,13 @@ def test_a_tier_at_its_most_nodes_leaves_it_to_the_next(most: int | None, nodes:
 
 
 @pytest.mark.req("F20", "F21")
-def test_a_root_volume_is_for_aws_only() -> None:
+def test_a_root_volume_is_for_cloud_tiers_only() -> None:
     volume = {"sizeGiB": 100, "type": "gp3", "iops": 3000}
     assert pool(a_tier(rootVolume=volume)).tiers[0].root_volume is not None
-    for other in (a_tier(kind="oci", rootVolume=volume), {**FIXED, "rootVolume": volume}):
-        assert problems(other) == {"spec.tiers[0].rootVolume": "only for tiers of kind aws"}
+    assert pool(a_tier(kind="oci", rootVolume={"sizeGiB": 100})).tiers[0].root_volume is not None
+    assert problems({**FIXED, "rootVolume": volume}) == {
+        "spec.tiers[0].rootVolume": "only for tiers of kind aws or oci"
+    }
 
 
 def test_a_machine_is_for_elastic_tiers_only() -> None:
