@@ -38,8 +38,8 @@ def volume(**fields: Any) -> dict[str, Any]:
         (
             pool("aws", RESERVED, capacityReservation="gpus"),
             (
-                "machine.capacityReservation: expected an ID such as cr-0123456789abcdef0, or the ARN of a resource group, "
-                'got "gpus"'
+                "machine.capacityReservation: expected an ID such as cr-0123456789abcdef0, or the ARN of a resource "
+                'group, got "gpus"'
             ),
         ),
         (
