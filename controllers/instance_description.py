@@ -12,9 +12,9 @@ from rmctl.controllers.supply import NO_CATALOG, NO_SUPPLY
 from rmctl.placement import CONTAINER, Amounts, Atom, Shape, capability_labels, driver_label, node_devices
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
+from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
 from rmctl.resources.names import capability_problem
-from rmctl.resources.oci_shapes import FlexibleSize, flexible_size, is_flexible
 from rmctl.resources.records.machine import planned_gpus
 from rmctl.resources.tier_catalog import TierCatalog
 

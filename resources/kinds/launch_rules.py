@@ -6,9 +6,9 @@ import re
 from collections.abc import Hashable, Iterator, Mapping
 from types import MappingProxyType
 
+from rmctl.resources.kinds.oci_shapes import flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume, Tier
 from rmctl.resources.model import Finding, quoted
-from rmctl.resources.oci_shapes import flexible_size, is_flexible
 
 SSM_PREFIX = "resolve:ssm:"
 """Marks an image that is named by a Systems Manager parameter."""
