@@ -22,6 +22,7 @@ from rmctl.agent.container import run_below_init
 from rmctl.agent.containers.images import Images
 from rmctl.agent.errors import AgentError, JoinRefused, SettingsRefused, root_cause
 from rmctl.agent.hardware import device_file, inventory
+from rmctl.agent.hardware.gpu_devices import GPU
 from rmctl.agent.hardware.gpus import Gpus
 from rmctl.agent.hardware.inventory import DEVICE_LIMITS
 from rmctl.agent.jobs import log_space
@@ -155,6 +156,7 @@ class Agent:
             self._report,
             self._images,
             tuple(map(Path, settings.shares)),
+            self._list_gpus,
         )
         self._tails = Tails(self._supervisor, self._outbox)
         commands = Commands(self._journal, self._supervisor, self._tails, self._images)
@@ -201,6 +203,9 @@ class Agent:
             return os.path.samestat((self._settings.data / "lock").stat(), os.fstat(self._lock))
         except OSError:
             return False
+
+    def _list_gpus(self) -> frozenset[str]:
+        return frozenset(device.id for device in self._inventory.devices if getattr(device, "class") == GPU)
 
     def _update_gpus(self, found: list[wire.Device]) -> None:
         """Report the GPUs if they have changed."""

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote, urlencode
 
-from rmctl.agent.containers.podman import translate_settings
+from rmctl.agent.containers.podman import has_cpusets, translate_settings
 
 CALL_TIMEOUT_SECONDS = 300.0
 PULL_TIMEOUT_SECONDS = 6 * 3600.0
@@ -118,6 +118,13 @@ class Engine:
             return True
         settings = self._ask("GET", "/info")
         return isinstance(settings, dict) and bool(settings.get("LiveRestoreEnabled"))
+
+    def supports_cpusets(self) -> bool:
+        """Whether the engine can confine a container to CPUs, which a rootless one often cannot. Raises EngineError."""
+        if self.is_podman():
+            return has_cpusets(self._ask("GET", f"{PODMAN_API}/info"))
+        info = self._ask("GET", "/info")
+        return isinstance(info, dict) and bool(info.get("CPUSet"))
 
     def list_containers(self, label: str) -> tuple[str, ...]:
         """The names of the containers with this label, `KEY=VALUE`, that run or have ended. Raises EngineError."""

@@ -1,4 +1,4 @@
-"""A container in the terms of Podman's own API, since its version of Docker's API ignores requests for GPUs."""
+"""Podman's own API, for where its version of Docker's API falls short: it ignores requests for GPUs, for example."""
 
 from __future__ import annotations
 
@@ -43,9 +43,23 @@ def translate_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]
     }
     if host["Memory"]:
         spec["resource_limits"] = {"memory": {"limit": host["Memory"], "swap": host["MemorySwap"]}}
+    if "CpusetCpus" in host:
+        spec.setdefault("resource_limits", {})["cpu"] = {"cpus": host["CpusetCpus"]}
     if "NetworkMode" in host:
         spec["netns"] = {"nsmode": host["NetworkMode"]}
     return spec
+
+
+def has_cpusets(info: Any) -> bool:
+    """Whether Podman's own /info shows that it can confine a container to CPUs.
+
+    Rootless, it applies limits only with cgroup v2 and systemd, and systemd does not delegate cpuset by default.
+    """
+    match info:
+        case {"host": {"cgroupControllers": list(controllers), "security": {"rootless": rootless}} as host}:
+            has_cgroups = not rootless or (host.get("cgroupVersion"), host.get("cgroupManager")) == ("v2", "systemd")
+            return has_cgroups and "cpuset" in controllers
+    return False
 
 
 def _split_bind(bind: str) -> tuple[str, str, list[str]]:

@@ -38,6 +38,7 @@ def runner_input(
     own: Folder,
     address: str,
     owner: str,
+    cpu_list: str,
 ) -> str:
     """The order for the runner. `env` is the whole environment of the container, with its secrets.
 
@@ -54,7 +55,7 @@ def runner_input(
             "reason": str(own.reason),
             "volumes": {volume_name(order, name): labels for name in named_volumes(order)},
             "container": {
-                **settings_of(order, env, binds, address),
+                **settings_of(order, env, binds, address, cpu_list),
                 "Image": image,
                 "Labels": {**labels, INSTANCE: order.instance},
             },
@@ -71,7 +72,9 @@ def volume_name(order: Order, name: str) -> str:
     return f"{order.folder_name}.{name}"
 
 
-def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], address: str) -> Document:
+def settings_of(
+    order: Order, env: Mapping[str, str], binds: Sequence[str], address: str, cpu_list: str = ""
+) -> Document:
     """The container as the engine's API describes it, without its image."""
     chosen = order.container
     all_binds = [*map(_relabelled, binds), *(_bind(order, path, source) for path, source in chosen.volumes.items())]
@@ -93,6 +96,8 @@ def settings_of(order: Order, env: Mapping[str, str], binds: Sequence[str], addr
     }
     if gpus := gpus_of(order.devices):
         settings["HostConfig"]["DeviceRequests"] = [{"DeviceIDs": list(gpus), "Capabilities": [["gpu"]]}]
+    if cpu_list:
+        settings["HostConfig"]["CpusetCpus"] = cpu_list
     if chosen.network:
         settings["HostConfig"]["NetworkMode"] = chosen.network
     if chosen.user:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.order import MEMBER, RUN_TIME, JobFile, Order, Probe
+from rmctl.resources.records.gpu_variables import GPU_VARIABLES
 from rmctl.resources.substitution import NODE_ADDRESS, PARAMETER, substitute
 
 INHERITED = ("PATH", "HOME", "USER", "LANG", "TZ")
@@ -69,9 +70,18 @@ def fill(text: str, values: Mapping[str, str], where: str) -> str:
 
 
 def build(
-    order: Order, secrets: Mapping[str, str], agent: Mapping[str, str], *, address: str, socket: str = ""
+    order: Order,
+    secrets: Mapping[str, str],
+    agent: Mapping[str, str],
+    *,
+    address: str,
+    socket: str = "",
+    node_gpus: Collection[str] = (),
 ) -> dict[str, str]:
-    """The environment of a job: some variables of the `agent`, those of rmctl, and its own. Raises InvalidSpec."""
+    """The environment of a job: some variables of the `agent`, its own, and those of rmctl, which take precedence.
+
+    `node_gpus` has the ids of all GPUs that the node reports. Raises InvalidSpec.
+    """
     inherited = {name: text for name, text in agent.items() if name in INHERITED or name.startswith(INHERITED_PREFIX)}
     for field, given in (("env", order.env), ("secretEnv", secrets)):
         for name, text in given.items():
@@ -95,9 +105,9 @@ def build(
         provided["RM_GPU_INDEX"] = str(order.gpu_index)
     return (
         inherited
-        | _visible_gpus(order.devices)
         | dict(order.env)
         | dict(secrets)
+        | _visible_gpus(order.devices, node_gpus)
         | provided
         | _parameters(order.parameters)
     )
@@ -108,10 +118,15 @@ def gpus_of(devices: Sequence[str]) -> tuple[str, ...]:
     return tuple(device for device in devices if UUID_OF_GPU.fullmatch(device))
 
 
-def _visible_gpus(devices: Sequence[str]) -> dict[str, str]:
-    """Variables that restrict CUDA and container runtimes to the job's GPUs. The job may override them."""
-    own = ",".join(gpus_of(devices))
-    return {"CUDA_VISIBLE_DEVICES": own, "NVIDIA_VISIBLE_DEVICES": own} if own else {}
+def _visible_gpus(devices: Sequence[str], node_gpus: Collection[str]) -> dict[str, str]:
+    """Variables that restrict CUDA and container runtimes to the job's GPUs, or hide all if it has none.
+
+    They are not set for GPUs that a device file lists under other ids than UUIDs, which CUDA would not recognize.
+    """
+    if own := gpus_of(devices):
+        return dict.fromkeys(GPU_VARIABLES, ",".join(own))
+    has_gpu = any(device in node_gpus for device in devices)
+    return dict(GPU_VARIABLES) if node_gpus and not has_gpu else {}
 
 
 def _check_variable(field: str, name: str, text: str) -> None:

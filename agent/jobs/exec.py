@@ -15,6 +15,7 @@ from anyio import to_thread
 
 from rmctl.agent.containers.runner import EXEC_ID
 from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.jobs.watchdog import Watchdog
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
@@ -87,15 +88,16 @@ def _spawn(instance: JobInstance, argv: tuple[str, ...]) -> tuple[subprocess.Pop
     pipe = subprocess.PIPE
     watchdog = Watchdog(target.wrapper, f"{EXEC_ID}={exec_id}")
     try:
-        process = subprocess.Popen(
-            (*target.wrapper, *argv),
-            env={**target.env, EXEC_ID: exec_id},
-            cwd=target.folder,
-            stdin=pipe,
-            stdout=pipe,
-            stderr=pipe,
-            start_new_session=True,
-        )
+        with inherited_affinity(target.cpus):
+            process = subprocess.Popen(
+                (*target.wrapper, *argv),
+                env={**target.env, EXEC_ID: exec_id},
+                cwd=target.folder,
+                stdin=pipe,
+                stdout=pipe,
+                stderr=pipe,
+                start_new_session=True,
+            )
     except BaseException:
         watchdog.release(kill_command=False)
         raise

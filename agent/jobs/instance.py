@@ -23,6 +23,7 @@ from rmctl.agent.jobs.adoption import determine_exit, exited, needs_clearing, sa
 from rmctl.agent.jobs.folders import ExitFile, Folder
 from rmctl.agent.jobs.handover import Handover
 from rmctl.agent.jobs.masking import NOTHING, Mask
+from rmctl.agent.jobs.pinning import Pinning
 from rmctl.agent.jobs.probes import (
     EAGER_SECONDS,
     SETTLING_SECONDS,
@@ -76,6 +77,7 @@ class JobInstance:
         self.facts = facts
         self.target = target
         self.mask = mask
+        self.pinning = Pinning()
         self.handover = Handover(
             folder, socket, self._report_handover, takes_over=order.takes_over, in_container=bool(engine)
         )
@@ -108,6 +110,13 @@ class JobInstance:
         if self.owner and self.folder.path.exists():
             await to_thread.run_sync(replace_json, self.folder.path / DISOWNED_FILE, {})
         self.owner = ""
+
+    def pin(self, pinning: Pinning) -> None:
+        """Set the CPUs of the instance. Its probes and `exec` commands run there too; in a container they do anyway."""
+        self.pinning = pinning
+        self.facts = replace(self.facts, cpus=pinning.cpu_list or None, unpinned_reason=pinning.unpinned_reason or None)
+        if pinning.cpus and not self.order.image:
+            self.target = replace(self.target, env={**self.target.env, **pinning.env}, cpus=pinning.cpus)
 
     def attach(self, pid: int, shim: subprocess.Popen[bytes] | None) -> None:
         """Take over a running job with this pid. `shim` is its parent process, or None if the instance was adopted."""

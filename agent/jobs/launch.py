@@ -60,13 +60,14 @@ def launch(
     fence: Path | None,
     output: Document,
     group: str = "",
+    cpus: tuple[int, ...] = (),
     text: str = "",
     clear: tuple[str, ...] = (),
 ) -> Launched | NotLaunched:
     """Start a job, and block until it runs or has failed.
 
     `cwd` is the descriptor of its folder, `fence` a file with the time at which it stops if the server is unreachable,
-    `output` the order for `shim.output.Writer`, `group` the control group that limits its memory. `text` is its
+    `output` the order for `shim.output.Writer`, `group` its control group, and `cpus` its affinity. `text` is its
     standard input, and `clear` a command that gets the same text once the job has ended. The order is passed as a file
     in memory, so that secrets are not written to disk, and yet outlive this agent.
     """
@@ -84,6 +85,7 @@ def launch(
             "fence": None if fence is None else str(fence),
             "output": output,
             "group": group,
+            "cpus": cpus,
             "umask": UMASK,
             "input": text,
             "clear": clear,

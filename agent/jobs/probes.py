@@ -19,6 +19,7 @@ import anyio
 from anyio import to_thread
 
 from rmctl.agent.jobs.environment import url_host
+from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.order import Probe
 from rmctl.agent.shim.processes import members, never_ready, not_alive, signal_each
 from rmctl.agent.tasks import wait_in_thread
@@ -52,7 +53,7 @@ class ProbeTarget:
     """The folder, environment and address of a job. `port` is its first declared tcp port, or 0.
 
     `wrapper` is the beginning of a command line that runs the rest of it inside of the job's container. `missing`
-    names secret variables of the job that `env` lacks.
+    names secret variables of the job that `env` lacks. `cpus` are those that the job is pinned to.
     """
 
     folder: Path
@@ -61,6 +62,7 @@ class ProbeTarget:
     port: int
     wrapper: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
+    cpus: tuple[int, ...] = ()
 
     @property
     def missing_note(self) -> str:
@@ -144,16 +146,17 @@ class ProbeCommand:
         self._pipe, held = os.pipe()
         self._id = uuid.uuid4().hex
         try:
-            self.process = subprocess.Popen(
-                (*target.wrapper, *argv),
-                env={**target.env, "RM_PROBE": self._id},
-                cwd=target.folder,
-                stdin=nothing,
-                stdout=nothing,
-                stderr=nothing,
-                start_new_session=True,
-                pass_fds=(held,),
-            )
+            with inherited_affinity(target.cpus):
+                self.process = subprocess.Popen(
+                    (*target.wrapper, *argv),
+                    env={**target.env, "RM_PROBE": self._id},
+                    cwd=target.folder,
+                    stdin=nothing,
+                    stdout=nothing,
+                    stderr=nothing,
+                    start_new_session=True,
+                    pass_fds=(held,),
+                )
         except BaseException:
             os.close(self._pipe)
             raise

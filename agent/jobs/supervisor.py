@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,8 @@ from anyio.abc import TaskGroup
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import LASTS, ImageAsk, Images
 from rmctl.agent.errors import FOLDER_GONE, NO_IMAGE, NO_RUNTIME, NOT_PREPARED, PORT_TAKEN, Refusal
-from rmctl.agent.jobs import admission, containers, environment, folders, launch_context, logs, masking
+from rmctl.agent.hardware.cpus import list_allowed_cpus
+from rmctl.agent.jobs import admission, containers, environment, folders, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
 from rmctl.agent.jobs.adoption import first_facts, read_instance
 from rmctl.agent.jobs.folders import Folder
@@ -29,6 +30,7 @@ from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
 from rmctl.agent.jobs.masking import Mask
 from rmctl.agent.jobs.orphans import find_instances, stop_orphans
+from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
 from rmctl.agent.jobs.prepared import Prepared
 from rmctl.agent.jobs.probes import ProbeTarget
 from rmctl.agent.order import Applied, Deferred, JobFile, Order, Outcome, Rejected, folder_name, job_of
@@ -54,7 +56,8 @@ Report = Callable[[Instance], Awaitable[None]]
 class Supervisor:
     """All instances of this node. The server's commands and the start of the agent call it.
 
-    `data` is the agent's folder. `report` sends a change to the server and must not raise.
+    `data` is the agent's folder. `report` sends a change to the server and must not raise. `list_gpus` returns the ids
+    of the GPUs that the node currently reports.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class Supervisor:
         report: Report,
         images: Images,
         shares: Sequence[Path] = (),
+        list_gpus: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._data = data
         self._instances = data / "instances"
@@ -76,8 +80,9 @@ class Supervisor:
         self._node = node
         self._address = address
         self._resources = resources
+        self._list_gpus = list_gpus
         self._groups = cgroups.delegated()
-        """The parent of the control groups that limit memory; empty if the machine does not delegate one."""
+        """The parent of the control groups that limit memory and CPUs; empty if the machine does not delegate one."""
         self._report = report
         self._images = images
         self._files = InstanceFiles(data, self._jobs, address, images)
@@ -146,11 +151,13 @@ class Supervisor:
             await to_thread.run_sync(folder.remove)
             return
         if found.facts.alive:
-            directory, public = self._jobs / found.order.folder_name, self._environment(found.order, {})
+            directory = self._jobs / found.order.folder_name
+            public = self._environment(found.order, {}, node_gpus=())  # for jobs of older agents, which hid no GPUs
             context = await to_thread.run_sync(launch_context.recover, folder, directory, public, self._key)
         else:
             context = LaunchContext({}, masking.restore(folder.path, self._key))
         instance = self._make_instance(found.order, folder, found.facts, context)
+        instance.pin(pinning.load(folder, found.order.cores))
         self._table.add(instance)
         if found.facts.alive:
             log.info(
@@ -369,7 +376,7 @@ class Supervisor:
 
     def _admit(self, order: Order, secrets: Mapping[str, str]) -> dict[str, str]:
         """The environment of a job that fits on this node. Raises Refusal."""
-        env = self._environment(order, secrets)
+        env = self._environment(order, secrets, self._list_gpus())
         alive = [instance.order for instance in self.instances() if instance.facts.alive]
         admit(order, self._resources, alive, has_engine=bool(order.image and self._images.find_socket()))
         return env
@@ -385,6 +392,9 @@ class Supervisor:
             problem = await to_thread.run_sync(admission.find_taken_port, order.ports, self._address)
             if problem is not None:
                 return Rejected(PORT_TAKEN, problem)
+            if order.cores:
+                await self._pin(instance)
+                env = env | instance.pinning.env
             has_socket = await instance.handover.open()
             if order.takes_over and not has_socket:
                 return Deferred("the socket of this instance cannot be opened: see the agent's log", RETRY_SECONDS)
@@ -396,7 +406,8 @@ class Supervisor:
             if order.image:
                 text = self._runner_input(instance, given.secrets, mounts, has_socket=has_socket)
             else:
-                group = await to_thread.run_sync(cgroups.make, self._groups, order.instance, order.memory_mib)
+                limits = (order.memory_mib, instance.pinning.cpu_list)
+                group = await to_thread.run_sync(cgroups.make, self._groups, order.instance, *limits)
             result = await to_thread.run_sync(
                 lambda: launch(
                     folder,
@@ -407,6 +418,7 @@ class Supervisor:
                     fence=fence,
                     output=logs.order_of_output(self.logs, order, given.masked),
                     group=group,
+                    cpus=() if text else instance.pinning.cpus,
                     text=text,
                     clear=(*containers.RUNNER, "clear") if text else (),
                 )
@@ -420,6 +432,21 @@ class Supervisor:
             case NotLaunched(reason, code):
                 return Rejected(code, reason) if code else Deferred(reason, RETRY_SECONDS)
 
+    async def _pin(self, instance: JobInstance) -> None:
+        """Assign CPUs to an instance, and record them before it starts. Raises EngineError and OSError."""
+        order = instance.order
+        if order.image and not await self._images.call(Engine.supports_cpusets):
+            assigned = Pinning(unpinned_reason=NO_CPUSET)
+        else:
+            allowed = await to_thread.run_sync(list_allowed_cpus)
+            # Nothing is awaited between here and `pin`, so concurrent starts cannot choose the same CPUs.
+            taken = {cpu for other in self.instances() if other.facts.alive for cpu in other.pinning.cpus}
+            assigned = pinning.assign(order.cores, self._resources.cores, allowed, taken)
+        instance.pin(assigned)
+        if assigned.unpinned_reason:
+            log.warning("cannot pin a job to cores", job=order.job, reason=assigned.unpinned_reason)
+        await to_thread.run_sync(pinning.save, instance.folder, assigned)
+
     def _runner_input(
         self, instance: JobInstance, secrets: Mapping[str, str], mounts: Mapping[str, str], *, has_socket: bool
     ) -> str:
@@ -428,27 +455,29 @@ class Supervisor:
         if engine is None:
             raise Refusal(NO_RUNTIME, f"image {order.image}: this node has no container engine")
         inside = f"{SOCKET_FOLDER}/{SOCKET}" if has_socket else ""
-        env = environment.build(order, secrets, {}, address=self._address, socket=inside)
+        env = environment.build(order, secrets, {}, address=self._address, socket=inside, node_gpus=self._list_gpus())
         binds = [f"{self._jobs / order.folder_name}:{JOB_FOLDER}"]
         binds += [f"{source}:{path}" for path, source in mounts.items()]
         if has_socket:  # read-only: the job connects to the socket, and cannot put something else in its place
             binds.append(f"{self._socket(order).parent}:{SOCKET_FOLDER}:ro")
         return containers.runner_input(
             order,
-            env,
+            env | instance.pinning.env,
             engine=engine,
             image=self._images.name_for_engine(order.image, order.container.image_digest),
             binds=binds,
             own=instance.folder,
             address=self._address,
             owner=str(self._data),
+            cpu_list=instance.pinning.cpu_list,
         )
 
     def _socket(self, order: Order) -> Path:
         return socket_path(self._data, order.instance, in_container=bool(order.image))
 
-    def _environment(self, order: Order, secrets: Mapping[str, str]) -> dict[str, str]:
-        return environment.build(order, secrets, os.environ, address=self._address, socket=str(self._socket(order)))
+    def _environment(self, order: Order, secrets: Mapping[str, str], node_gpus: Collection[str]) -> dict[str, str]:
+        socket = str(self._socket(order))
+        return environment.build(order, secrets, os.environ, address=self._address, socket=socket, node_gpus=node_gpus)
 
     def _make_instance(self, order: Order, folder: Folder, facts: Instance, context: LaunchContext) -> JobInstance:
         tcp = next((int(port.partition("/")[0]) for port in order.ports if port.endswith("/tcp")), 0)

@@ -1,12 +1,13 @@
-"""Limits the memory of jobs with control groups, if the machine delegates them to the agent.
+"""Limits the memory and the CPUs of jobs with control groups, if the machine delegates them to the agent.
 
-A systemd unit does so with `Delegate=yes` and `DelegateSubgroup=agent`. Each job that requests memory then gets a group
-beside that of the agent. Uses only the standard library, as everything that the shim imports.
+A systemd unit does so with `Delegate=yes` and `DelegateSubgroup=agent`. Each job that requests memory or cores then
+gets a group beside that of the agent. Uses only the standard library, as everything that the shim imports.
 """
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 OWN = "agent"
 """The name of the agent's own group."""
@@ -32,20 +33,25 @@ def delegated(own: str = "/proc/self/cgroup", hierarchy: str = HIERARCHY) -> str
     return root
 
 
-def make(root: str, instance: str, memory_mib: int) -> str:
+def make(root: str, instance: str, memory_mib: int, cpu_list: str = "") -> str:
     """Create a group for an instance. Returns an empty text on failure; the instance then runs without a limit."""
-    if not root or not memory_mib:
+    if not root or not (memory_mib or cpu_list):
         return ""
     path = os.path.join(root, f"job-{instance}")
     try:
         os.makedirs(path, exist_ok=True)
-        _write(path, "memory.oom.group", "1")
-        _write(path, "memory.max", str(memory_mib * MIB))
+        if memory_mib:
+            _write(path, "memory.oom.group", "1")
+            _write(path, "memory.max", str(memory_mib * MIB))
     except OSError:
         remove(path)
         return ""
-    if os.path.exists(os.path.join(path, "memory.swap.max")):
+    if memory_mib and os.path.exists(os.path.join(path, "memory.swap.max")):
         _write(path, "memory.swap.max", "0")
+    if cpu_list:
+        with suppress(OSError):  # without the cpuset controller, the job is pinned by its affinity mask alone
+            _write(root, "cgroup.subtree_control", "+cpuset")
+            _write(path, "cpuset.cpus", cpu_list)
     return path
 
 

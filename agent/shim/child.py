@@ -88,6 +88,8 @@ class Child:
         os.umask(self._order["umask"])
         if self._order["group"]:
             cgroups.enter(self._order["group"])
+        if cpus := self._order.get("cpus"):  # an older agent may still be running while its package is upgraded
+            os.sched_setaffinity(0, cpus)
         os.dup2(input_of(self._order), 0)
         os.dup2(self._output_end, 1)
         os.dup2(self._output_end, 2)

@@ -550,6 +550,8 @@ class Instance(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     HANDOVER_FIELD_NUMBER: _builtins.int
     IMAGE_DIGEST_FIELD_NUMBER: _builtins.int
+    CPUS_FIELD_NUMBER: _builtins.int
+    UNPINNED_REASON_FIELD_NUMBER: _builtins.int
     job_uid: _builtins.str
     job: _builtins.str
     instance_id: _builtins.str
@@ -571,6 +573,10 @@ class Instance(_message.Message):
     """Set once the instance is ready to take over the output of another one: what it tells that one."""
     image_digest: _builtins.str
     """Set once a container is ready: the digest of its image, such as sha256:…, if a registry knows it."""
+    cpus: _builtins.str
+    """The logical CPUs that it is pinned to, such as 2-3,6."""
+    unpinned_reason: _builtins.str
+    """Why it is not pinned, if it requests cores."""
     @_builtins.property
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -596,10 +602,12 @@ class Instance(_message.Message):
         detail: _builtins.str = ...,
         handover: _builtins.str | None = ...,
         image_digest: _builtins.str = ...,
+        cpus: _builtins.str = ...,
+        unpinned_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "exit", b"exit", "handover", b"handover"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "handover", b"handover", "image_digest", b"image_digest", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = _typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = _typing.Literal["_handover", b"_handover"]  # noqa: Y015
@@ -1258,6 +1266,7 @@ class Start(_message.Message):
     working_dir: _builtins.str
     capacity_milli: _builtins.int
     cores: _builtins.int
+    """The number of logical CPUs to pin the instance to. Older agents only count them."""
     memory_mib: _builtins.int
     stop_grace_seconds: _builtins.float
     on_disconnect: _builtins.str

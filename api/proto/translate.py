@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
 from typing import get_args
 
@@ -28,6 +29,7 @@ TOO_OLD = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
 """A variable in the order for the target of a handover. An agent that does not know handovers refuses its prefix."""
 TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
 """As TOO_OLD, in the order for a job with files."""
+CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}
 FROM_WIRE = {number: name for name, number in TO_WIRE.items()}
@@ -52,6 +54,8 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
         detail=facts.not_ready_detail,
         handover=facts.handover,
         image_digest=facts.image_digest or "",
+        cpus=facts.cpus or "",
+        unpinned_reason=facts.unpinned_reason or "",
     )
     if not facts.alive:
         message.exit.SetInParent()
@@ -93,7 +97,15 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         handover=_handover(message.handover) if message.HasField("handover") else None,
         image_digest=_digest(message.image_digest),
         cause=CAUSES.get(message.exit.cause),
+        cpus=_cpu_list(message.cpus),
+        unpinned_reason=message.unpinned_reason[:MAX_PROBLEM] or None,
     )
+
+
+def _cpu_list(text: str) -> str | None:
+    if text and not CPU_LIST.fullmatch(text):
+        raise ValueError(f"instance.cpus: {text[:MAX_TEXT]!r} is not a list of CPUs such as 2-3,6")
+    return text or None
 
 
 def _digest(text: str) -> str | None:

@@ -116,6 +116,10 @@ class Instance:
     """The version of its image, such as `sha256:…`, once it is ready, if a registry knows it."""
     cause: ExitCause | None = None
     """Why it ended. None while it is alive, and if an old agent or shim reported only `reason`."""
+    cpus: str | None = None
+    """The logical CPUs that it is pinned to, such as `2-3,6`."""
+    unpinned_reason: str | None = None
+    """Why it is not pinned although it requests cores. An old agent reports neither this nor `cpus`."""
 
     @property
     def alive(self) -> bool:

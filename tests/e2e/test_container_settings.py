@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from anyio import to_thread
 
 from rmctl.agent.errors import NO_IMAGE, NOT_SHARED
+from rmctl.agent.jobs.pinning import NO_CPUSET
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob, StopJob
 from rmctl.resources.records.effect import Applied, Rejected
 from tests.support import container_engine
@@ -20,6 +22,7 @@ from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, S
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 world = container_engine.world
+SHOW_AFFINITY = "busybox grep Cpus_allowed_list /proc/self/status"
 GPUS = [f"GPU-7c1e2f3a-1111-2222-3333-44445555666{index}" for index in range(2)]
 
 
@@ -175,6 +178,27 @@ async def test_a_container_gets_no_swap_and_owns_its_new_volume(world: World, si
     await world.state(job, "exited")
     await world.send(ForgetJob("f1", "f", "default", job.job, job.job_uid))
     assert (tail.text, limits.split()) == (b"written\n", [str(64 * 2**20)] * 2)
+
+
+async def test_a_container_is_pinned_and_its_image_cannot_reveal_gpus(world: World, site: Site, tmp_path: Path):
+    image, devices, cpu = f"{site.registry}/cuda:1", tmp_path / "devices.json", max(os.sched_getaffinity(0))
+    site.push_shell(image, env=["NVIDIA_VISIBLE_DEVICES=all", "CUDA_VISIBLE_DEVICES=0"])
+    devices.write_text(json.dumps([{"id": GPUS[0], "class": "gpu"}]))
+    setup = f"import os; os.sched_setaffinity(0, [{cpu}])"
+    await world.agent(engine=f"unix:{site.socket}", capacity=1.0, first=setup, devices=str(devices))
+    code = f'echo $({SHOW_AFFINITY}) "$RM_CPUS $NVIDIA_VISIBLE_DEVICES <$CUDA_VISIBLE_DEVICES>"'
+    job = world.job(image=image, command=["sh", "-c", code], requirements={"requiredCores": 1})
+    assert (await output(world, job)).split() == ["Cpus_allowed_list:", str(cpu), str(cpu), "void", "<>"]
+    assert (await world.state(job, "exited")).cpus == str(cpu)
+
+
+async def test_an_engine_without_cpusets_runs_the_container_unpinned(world: World, site: Site):
+    rootless = "from rmctl.agent.containers.engine import Engine; Engine.supports_cpusets = lambda _: False"
+    await world.agent(engine=f"unix:{site.socket}", capacity=1.0, first=rootless)
+    job = a_job(world, site, 'echo "<$RM_CPUS>"', requirements={"requiredCores": 1})
+    assert await output(world, job) == "<>"
+    ended = await world.state(job, "exited")
+    assert (ended.cpus, ended.unpinned_reason) == (None, NO_CPUSET)
 
 
 async def test_an_image_for_another_architecture_is_refused(world: World, site: Site):

@@ -47,7 +47,7 @@ from pathlib import Path
 from rmctl.agent.main import main
 from rmctl.agent.settings import AgentSettings
 given = json.loads(sys.argv[1])
-sys.exit(main(AgentSettings(**(given | {"data": Path(given["data"])}))))
+sys.exit(main(AgentSettings(**(given | {name: Path(given[name]) for name in given.keys() & {"data", "devices"}}))))
 """
 
 

@@ -75,10 +75,11 @@ class Site:
         """Make an image with one file, and push it into a registry; the engine does not keep it."""
         self._push(reference, {"content": content})
 
-    def push_shell(self, reference: str, version: str = "") -> None:
-        """Make an image that has a shell, and the file `/version`."""
+    def push_shell(self, reference: str, version: str = "", env: Sequence[str] = ()) -> None:
+        """Make an image that has a shell, the file `/version`, and the variables `env`, each as NAME=VALUE."""
         busybox = Path("/bin/busybox").read_bytes()
-        self._push(reference, {"bin/busybox": busybox, "bin/sh": busybox, "version": version.encode()})
+        files = {"bin/busybox": busybox, "bin/sh": busybox, "version": version.encode()}
+        self._push(reference, files, *(f"--change=ENV {variable}" for variable in env))
 
     def push_scripts(self, reference: str, scripts: Mapping[str, str]) -> None:
         """Make an image that has these shell scripts as programs. Its command is `main`."""

@@ -27,6 +27,7 @@ class FakeDocker:
         self.followed = threading.Event()
         """Set once somebody follows the output of a container."""
         self._started = threading.Event()
+        self.has_cpusets = True
         self.calls: list[str] = []
         self.user = ""
         """That of every container. Its volumes are empty and belong to root."""
@@ -49,7 +50,7 @@ class FakeDocker:
             case "GET version":
                 return 200, {"Version": "27.0", "Components": [{"Name": "Engine"}]}
             case "GET info":
-                return 200, {"LiveRestoreEnabled": self.live_restore}
+                return 200, {"LiveRestoreEnabled": self.live_restore, "CPUSet": self.has_cpusets}
             case "GET json" if name in self.containers:
                 return 200, {"State": self.containers[name], "Config": {"User": self.user}}
             case "POST create":

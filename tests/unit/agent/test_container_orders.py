@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.agent.containers.podman import translate_settings
+from rmctl.agent.containers.podman import has_cpusets, translate_settings
 from rmctl.agent.jobs.containers import settings_of
 from rmctl.agent.order import Container
 from tests.unit.agent.orders import an_order
@@ -52,6 +52,33 @@ def test_a_container_with_a_memory_limit_gets_no_swap():
     limit = 64 * 1024 * 1024
     assert (settings["HostConfig"]["Memory"], settings["HostConfig"]["MemorySwap"]) == (limit, limit)
     assert translate_settings("i1", settings)["resource_limits"] == {"memory": {"limit": limit, "swap": limit}}
+
+
+def test_both_apis_get_the_cpuset_beside_the_memory_limit():
+    settings = settings_of(an_order(image="nginx", memory_mib=1, devices=(GPU,)), {}, [], "localhost", "2-3")
+    limits = {"memory": {"limit": 2**20, "swap": 2**20}, "cpu": {"cpus": "2-3"}}
+    assert (settings["HostConfig"]["CpusetCpus"], translate_settings("i1", settings)["resource_limits"]) == (
+        "2-3",
+        limits,
+    )
+
+
+@pytest.mark.parametrize(
+    ("rootless", "version", "manager", "controllers", "expected"),
+    [
+        (False, "v1", "cgroupfs", ["cpuset", "memory"], True),
+        (False, "v2", "systemd", None, False),
+        (True, "v2", "systemd", ["cpuset", "memory"], True),
+        (True, "v2", "systemd", ["cpu", "memory", "pids"], False),
+        (True, "v2", "cgroupfs", ["cpuset", "memory"], False),
+        (True, "v1", "systemd", ["cpuset", "memory"], False),
+    ],
+)
+def test_rootless_podman_needs_a_delegated_cpuset_controller(
+    rootless: bool, version: str, manager: str, controllers: list[str] | None, expected: bool
+):
+    host = {"cgroupVersion": version, "cgroupManager": manager, "cgroupControllers": controllers}
+    assert has_cpusets({"host": {**host, "security": {"rootless": rootless}}}) is expected
 
 
 def test_only_the_agents_own_paths_are_relabelled_for_selinux_in_podmans_api():

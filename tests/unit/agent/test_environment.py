@@ -11,6 +11,7 @@ from rmctl.agent.jobs.environment import build, fill, resolve_references
 from rmctl.agent.order import Probe
 from tests.unit.agent.orders import an_order
 
+GPU, MIG = (f"{kind}-0123abcd-0123-4567-89ab-0123456789ab" for kind in ("GPU", "MIG"))
 VALUES = {"param.rate": "4500", "param.other": "${param.rate}", "node.address": "127.0.0.11"}
 
 
@@ -122,10 +123,20 @@ def test_a_job_is_told_which_devices_it_got():
     assert not {"RM_DEVICES", "RM_GPU_INDEX"} & set(build(an_order(), {}, {}, address=""))
 
 
-def test_cards_that_a_driver_names_are_all_that_cuda_sees_unless_the_job_says_otherwise():
-    cards = tuple(f"{kind}-0123abcd-0123-4567-89ab-0123456789a{at}" for at, kind in enumerate(("GPU", "MIG")))
-    told = build(an_order(devices=(*cards, "nic-1")), {}, {}, address="")
-    assert {told["CUDA_VISIBLE_DEVICES"], told["NVIDIA_VISIBLE_DEVICES"]} == {",".join(cards)}
-    own = build(an_order(devices=cards, env={"CUDA_VISIBLE_DEVICES": "0"}), {}, {}, address="")
-    assert own["CUDA_VISIBLE_DEVICES"] == "0"
-    assert "CUDA_VISIBLE_DEVICES" not in build(an_order(devices=("GPU-a",)), {}, {}, address="")
+@pytest.mark.parametrize(
+    ("devices", "node_gpus", "visible"),
+    [
+        ((GPU, MIG, "nic-1"), (GPU, MIG), (f"{GPU},{MIG}", f"{GPU},{MIG}")),
+        ((), (GPU,), ("", "void")),
+        (("nic-1",), ("GPU-a",), ("", "void")),
+        (("GPU-a",), ("GPU-a",), ("0", "all")),
+        ((), (), ("0", "all")),
+    ],
+    ids=["its GPUs", "no device", "another device", "a GPU without a UUID", "a node without GPUs"],
+)
+def test_env_and_secrets_do_not_override_the_gpu_assignment(
+    devices: tuple[str, ...], node_gpus: tuple[str, ...], visible: tuple[str, str]
+):
+    order = an_order(devices=devices, env={"CUDA_VISIBLE_DEVICES": "0"})
+    env = build(order, {"NVIDIA_VISIBLE_DEVICES": "all"}, {}, address="", node_gpus=node_gpus)
+    assert (env["CUDA_VISIBLE_DEVICES"], env["NVIDIA_VISIBLE_DEVICES"]) == visible

@@ -29,7 +29,7 @@ def a_machine(folder: Path, *, group: str = "/system.slice/rmctl-agent.service/a
 def a_group(root: Path, *, kills: int = 0) -> Path:
     group = root / "job-i-1"
     group.mkdir()
-    for name in ("memory.max", "memory.oom.group", "memory.swap.max", "cgroup.procs"):
+    for name in ("memory.max", "memory.oom.group", "memory.swap.max", "cpuset.cpus", "cgroup.procs"):
         (group / name).write_text("")
     (group / "memory.events").write_text(f"low 0\noom 1\noom_kill {kills}\n")
     return group
@@ -59,6 +59,21 @@ def test_a_group_is_bounded_by_what_the_job_asks_for(tmp_path: Path):
     written = {name: (group / name).read_text() for name in ("memory.max", "memory.oom.group", "memory.swap.max")}
     assert written == {"memory.max": str(512 * MIB), "memory.oom.group": "1", "memory.swap.max": "0"}
     assert cgroups.make(str(tmp_path), "i-2", 0) == ""
+
+
+def test_a_pinned_job_gets_a_cpuset_and_no_memory_limit(tmp_path: Path):
+    _, _, unit = a_machine(tmp_path)
+    group = a_group(unit)
+    assert cgroups.make(str(unit), "i-1", 0, "2-3") == str(group)
+    files = (unit / "cgroup.subtree_control", group / "cpuset.cpus", group / "memory.max", group / "memory.swap.max")
+    assert [file.read_text() for file in files] == ["+cpuset", "2-3", "", ""]
+
+
+def test_the_memory_limit_applies_without_the_cpuset_controller(tmp_path: Path):
+    group = a_group(tmp_path)
+    (group / "cpuset.cpus").unlink()
+    assert cgroups.make(str(tmp_path), "i-1", 512, "2-3") == str(group)
+    assert (group / "memory.max").read_text() == str(512 * MIB)
 
 
 def test_where_the_kernel_gives_none_a_job_runs_without(tmp_path: Path):

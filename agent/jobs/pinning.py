@@ -1,0 +1,102 @@
+"""Pins each instance that requests cores to logical CPUs that no other instance is pinned to."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from operator import attrgetter
+
+from rmctl.agent.hardware.cpus import Cpu, format_cpu_list
+from rmctl.agent.jobs.folders import Folder
+from rmctl.agent.shim.files import read_json, replace_json
+
+FILE = "pinning.json"
+"""Separate from the order, since an older agent adopts no order with a field that it does not know."""
+TOPOLOGY_LEVELS = (attrgetter("numa_node"), attrgetter("core"))
+NO_CPUSET = "the container engine cannot use the cpuset controller; delegate it to the engine's user"
+OLDER_AGENT = "an older agent started this instance; restart the job"
+
+
+@dataclass(frozen=True)
+class Pinning:
+    """The CPUs of an instance, or the reason why it has none although it requests cores."""
+
+    cpus: tuple[int, ...] = ()
+    unpinned_reason: str = ""
+
+    @property
+    def cpu_list(self) -> str:
+        return format_cpu_list(self.cpus)
+
+    @property
+    def env(self) -> dict[str, str]:
+        return {"RM_CPUS": self.cpu_list} if self.cpus else {}
+
+
+def assign(cores: int, offered_cores: int, allowed: Sequence[Cpu], taken: Collection[int]) -> Pinning:
+    """`offered_cores` is the node's total, `allowed` has the agent's CPUs, and `taken` those of other instances.
+
+    An overcommitted node pins nothing, or else the order of the starts would decide which jobs are pinned.
+    """
+    if offered_cores > len(allowed):
+        reason = f"the node offers {offered_cores} cores, but its agent may use only {len(allowed)}; lower --capacity"
+        return Pinning(unpinned_reason=reason)
+    free = [cpu for cpu in allowed if cpu.id not in taken]
+    if cores > len(free):  # the agent has restarted with fewer CPUs since it prepared the instance
+        return Pinning(unpinned_reason=f"only {len(free)} of the agent's CPUs were free; restart the job")
+    return Pinning(tuple(sorted(cpu.id for cpu in _best_fit(free, cores, TOPOLOGY_LEVELS))))
+
+
+def _best_fit(cpus: Sequence[Cpu], count: int, levels: Sequence[Callable[[Cpu], str]]) -> list[Cpu]:
+    """At each level, use the smallest group that has enough CPUs, or else empty the largest. Ties go to lower ids.
+
+    A job thus spans few NUMA nodes and physical cores, and whole ones remain for later jobs.
+    """
+    if not levels:
+        return list(cpus[:count])
+    by_key: dict[str, list[Cpu]] = {}
+    for cpu in cpus:
+        by_key.setdefault(levels[0](cpu), []).append(cpu)
+    groups = list(by_key.values())
+    chosen: list[Cpu] = []
+    while missing := count - len(chosen):
+        fitting = [group for group in groups if len(group) >= missing]
+        group = min(fitting, key=len) if fitting else max(groups, key=len)
+        groups.remove(group)
+        chosen += _best_fit(group, min(missing, len(group)), levels[1:])
+    return chosen
+
+
+def save(folder: Folder, pinning: Pinning) -> None:
+    """Raises OSError."""
+    replace_json(folder.path / FILE, asdict(pinning))
+
+
+def load(folder: Folder, cores: int) -> Pinning:
+    """The pinning of an instance that has started, and requested this number of cores."""
+    if not cores:
+        return Pinning()
+    saved = read_json(folder.path / FILE)
+    if saved is None:
+        return Pinning(unpinned_reason=OLDER_AGENT)
+    return Pinning(tuple(saved["cpus"]), saved["unpinned_reason"])
+
+
+@contextmanager
+def inherited_affinity(cpus: Collection[int]) -> Iterator[None]:
+    """Processes that the calling thread starts within this context run on these CPUs, if there are any.
+
+    Linux keeps an affinity mask per thread, and `preexec_fn` is not safe in a process with threads.
+    """
+    if not cpus:
+        yield
+        return
+    previous = os.sched_getaffinity(0)
+    with suppress(OSError):  # the CPUs have gone offline, or have left the agent's cpuset
+        os.sched_setaffinity(0, cpus)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, previous)
