@@ -29,6 +29,8 @@ def upgrade() -> None:
     op.add_column("credentials", sa.Column("parent", sa.Text(), nullable=True))
     op.execute(ADOPT)
     op.add_column("instances", sa.Column("cause", sa.Text(), nullable=True))
+    op.add_column("instances", sa.Column("cpus", sa.Text(), nullable=True))
+    op.add_column("instances", sa.Column("unpinned_reason", sa.Text(), nullable=True))
     op.add_column("generations", sa.Column("guard", sa.Text(), nullable=True))
     op.add_column("generations", sa.Column("images", sa.Text(), nullable=True))
     op.create_table(

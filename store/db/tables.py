@@ -348,6 +348,8 @@ instances = Table(
     Column("handover", Text),
     Column("image_digest", Text),
     Column("cause", Text),
+    Column("cpus", Text),
+    Column("unpinned_reason", Text),
     Index("ix_instances_node", "node"),
 )
 move_slots = Table(
