@@ -154,6 +154,7 @@ def _job(job: Document, world: World) -> list[Pair]:
         ("Role", str(asked.get("role", "-"))),
         *_placement(job),
         *_instance(job),
+        *_pinning(job),
         *moves.of_job(job),
         *_container(job),
         ("Asks", requirements(job)),
@@ -243,6 +244,16 @@ def _instance(job: Document) -> list[Pair]:
     return []
 
 
+def _pinning(job: Document) -> list[Pair]:
+    state = status(job)
+    if not (state.get("pid") and (spec(job).get("requirements") or {}).get("requiredCores")):
+        return []
+    if state.get("cpus"):
+        return [("CPUs", f"pinned to {state['cpus']}"), BLANK]
+    reason = state.get("unpinnedReason")
+    return [("CPUs", f"not pinned: {reason}" if reason else "no pinning reported"), BLANK]
+
+
 def _history(job: Document, world: World) -> list[Pair]:
     found = status(job)
     restarts = found.get("restarts") or {}
@@ -277,7 +288,7 @@ def requirements(job: Document) -> str:
     needs = spec(job).get("requirements") or {}
     parts = [f"{format_number(needs.get('requiredCapacity', 0))} vcpu"]
     if needs.get("requiredCores"):
-        parts.append(f"{needs['requiredCores']} cores")
+        parts.append(f"{needs['requiredCores']} {'core' if needs['requiredCores'] == 1 else 'cores'}")
     if needs.get("requiredMemoryMiB"):
         parts.append(f"{needs['requiredMemoryMiB']} MiB memory")
     if needs.get("requiredGpuCapacity"):

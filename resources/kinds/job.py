@@ -449,6 +449,10 @@ class JobStatus(Status):
     """The index of the job's first GPU on its node."""
     devices: tuple[str, ...] = ()
     """The IDs of the devices that the job holds."""
+    cpus: str | None = None
+    """The logical CPUs that the current instance is pinned to, such as `2-3,6`. The job receives them as `RM_CPUS`."""
+    unpinned_reason: str | None = None
+    """Why the current instance is not pinned, although the job has `requiredCores`."""
     reservation: TakenFrom | None = None
     """The reservation that supplies the job's capacity."""
     restarts: Restarts = Restarts()

@@ -328,6 +328,8 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         zone=None,
         address=None,
         pid=None,
+        cpus=None,
+        unpinned_reason=None,
         started_at=None,
         ready_at=None,
         gpu_index=move.gpu_index,

@@ -298,6 +298,8 @@ def without_instance(status: JobStatus) -> JobStatus:
         instance_key=None,
         instance_id=None,
         pid=None,
+        cpus=None,
+        unpinned_reason=None,
         started_at=None,
         ready_at=None,
         ports=(),

@@ -149,6 +149,8 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
         tier=builder.status.tier if node_view is None else node_view.tier,
         instance_key=row.key,
         pid=row.pid,
+        cpus=row.cpus,
+        unpinned_reason=row.unpinned_reason,
         ports=row.ports,
         started_at=row.started_at,
         ready_at=row.ready_at,
