@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
+from rmctl.controllers import job_warnings
 from rmctl.controllers.expansion import Expected, expand, template_names
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.service_jobs import expand_service, in_service, template_name
@@ -94,7 +95,7 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
     elif isinstance(spec, PoolSpec):
         problems, warnings = _pool_itself(ref, spec, lookups), _tiers_without_machine(spec)
     else:
-        problems = rule(ref, spec, lookups) if rule else []
+        problems, warnings = rule(ref, spec, lookups) if rule else [], job_warnings.of_spec(spec)
     if problems:
         raise Invalid(problems)
     return warnings
@@ -117,7 +118,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
         problems += _parameters(ref, jobs, lookups) + _schedules(ref, jobs, lookups) + _addresses(spec, jobs)
     except Invalid as invalid:
         return [*problems, *invalid.errors], []
-    return problems, _awaited_jobs(ref, jobs, lookups)
+    return problems, _awaited_jobs(ref, jobs, lookups) + job_warnings.of_bundle(jobs)
 
 
 def _name_of_service(ref: Ref, lookups: Lookups) -> list[FieldError]:

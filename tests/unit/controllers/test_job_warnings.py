@@ -1,0 +1,52 @@
+"""Job settings that are accepted with a warning."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rmctl.controllers.admission import check
+from rmctl.resources.names import Ref
+from tests.unit.controllers.test_admission import Known, an_entry, spec_of
+
+ENV = {"env": {"CUDA_VISIBLE_DEVICES": "0"}}
+IGNORED = "ignored on nodes with GPUs, where rmctl sets it to the job's own; request GPUs in requirements.devices"
+KNOWN = Known(templates={("default", "cuda"): ENV}, secrets=frozenset({("default", "gpus", "ids")}))
+
+
+def warnings_of(kind: str, spec: dict[str, Any]) -> list[str]:
+    return check(Ref(kind, "x", "default"), spec_of(kind, spec), KNOWN)
+
+
+def a_bundle(**fields: Any) -> dict[str, Any]:
+    return {"pool": "local", "jobs": [an_entry(**fields)]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "field"),
+    [
+        ("bundle", a_bundle(count=3, **ENV), "spec.jobs[0].env.CUDA_VISIBLE_DEVICES"),
+        ("bundle", a_bundle(template="cuda"), "spec.jobs[0].env.CUDA_VISIBLE_DEVICES"),
+        (
+            "bundle",
+            a_bundle(secretEnv={"NVIDIA_VISIBLE_DEVICES": {"secret": "gpus", "key": "ids"}}),
+            "spec.jobs[0].secretEnv.NVIDIA_VISIBLE_DEVICES",
+        ),
+        ("template", ENV, "spec.env.CUDA_VISIBLE_DEVICES"),
+        ("node-service", {"pool": "local", "job": {"command": ["true"], **ENV}}, "spec.job.env.CUDA_VISIBLE_DEVICES"),
+    ],
+)
+def test_setting_a_gpu_variable_gets_one_warning(kind: str, spec: dict[str, Any], field: str) -> None:
+    assert warnings_of(kind, spec) == [f"{field}: {IGNORED}"]
+
+
+def test_fewer_cores_than_capacity_get_a_warning() -> None:
+    def with_cores(cores: int) -> list[str]:
+        return warnings_of("bundle", a_bundle(requirements={"requiredCapacity": 2, "requiredCores": cores}))
+
+    warning = (
+        "spec.jobs[0].requirements.requiredCores: the job is pinned to 1 core, so it cannot use the 2 vCPU of "
+        "requiredCapacity; raise requiredCores, or remove it"
+    )
+    assert [with_cores(cores) for cores in (0, 1, 2)] == [[], [warning], []]
