@@ -56,6 +56,8 @@ def run(
     node: Annotated[str, typer.Option(metavar="NODE", help="the only node that may run it")] = "",
     cpu: Annotated[float, typer.Option(metavar="VCPU", help="vCPU that the command needs")] = 0.5,
     memory: Annotated[int, typer.Option(metavar="MIB", min=0, help="memory that the command needs, in MiB")] = 0,
+    cores: Annotated[int, typer.Option(metavar="N", min=0, help="number of logical CPUs to pin the command to")] = 0,
+    gpus: Annotated[int, typer.Option(metavar="N", min=0, help="number of whole GPUs that the command needs")] = 0,
     env: Annotated[
         list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="environment variable; repeatable")
     ] = None,
@@ -87,7 +89,13 @@ def run(
                 "env": _environment(env or ()),
                 "runToCompletion": True,
                 "log": {"keepMiB": KEPT_MIB},
-                "requirements": {"requiredCapacity": cpu, "requiredMemoryMiB": memory, "onRuntimeFailure": "drop"},
+                "requirements": {
+                    "requiredCapacity": cpu,
+                    "requiredMemoryMiB": memory,
+                    **({"requiredCores": cores} if cores else {}),
+                    **({"devices": [{"class": "gpu", "count": gpus}]} if gpus else {}),
+                    "onRuntimeFailure": "drop",
+                },
             }
         ],
     }

@@ -72,6 +72,16 @@ def test_a_job_is_kept_to_the_cards_that_are_its_own(house: House, tmp_path: Pat
     assert ran.code == 0, ran.err
     own = ",".join(UUIDS[:2])
     assert house.fleet.rmctl("logs", "pair/train").out == f"{own} {own}\n"
+    assert house.fleet.rmctl("delete", "bundle/pair").code == 0
+
+
+def test_a_command_sees_only_the_gpus_that_it_requests_whatever_its_env_says(house: House) -> None:
+    show = ("--env", "CUDA_VISIBLE_DEVICES=0,1,2", "--", "sh", "-c", 'echo "$RM_DEVICES/${CUDA_VISIBLE_DEVICES-unset}"')
+    without = house.fleet.rmctl("run", "--node", "box", *show)
+    assert without.out == "/\n"
+    assert "env.CUDA_VISIBLE_DEVICES: ignored on nodes with GPUs" in without.err
+    with_gpu = house.fleet.rmctl("run", "--node", "box", "--gpus", "1", *show)
+    assert with_gpu.out in [f"{uuid}/{uuid}\n" for uuid in UUIDS]
 
 
 def test_a_card_that_is_lost_is_sick_and_the_others_stay(house: House) -> None:

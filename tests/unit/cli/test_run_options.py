@@ -30,6 +30,11 @@ def test_an_image_may_have_a_command_of_its_own(api: FakeApi, rmctl: Rmctl) -> N
     assert spec["jobs"][0]["command"] == ["migrate", "--dry-run"]
 
 
+def test_gpus_and_cores_become_requirements(api: FakeApi, rmctl: Rmctl) -> None:
+    (job,) = bundle_of(api, rmctl, "--pool", "local", "--gpus", "2", "--cores", "4", "--", "train")["jobs"]
+    assert job["requirements"] == {**NEEDS, "requiredCores": 4, "devices": [{"class": "gpu", "count": 2}]}
+
+
 def test_a_node_names_its_pool(api: FakeApi, rmctl: Rmctl) -> None:
     node = a_node("db1", 1, 1)
     api.on("GET nodes/db1", Answer({**node, "spec": {**node["spec"], "pool": "databases"}}))
