@@ -282,7 +282,8 @@ class PartialRequirements(Frozen):
     required_capacity: Vcpu | None = None
     """The CPU capacity to reserve, in vCPU, in steps of 0.001."""
     required_cores: Cores | None = None
-    """The number of whole cores to reserve."""
+    """The number of logical CPUs to pin the job to. No other job is pinned to them, but jobs without `requiredCores`
+    may run on them."""
     required_memory_mib: Annotated[Memory | None, Field(alias="requiredMemoryMiB")] = None
     """The memory to reserve. Unless it is 0, it is also the limit of a container, and of a process if the agent runs
     under systemd."""
@@ -373,7 +374,8 @@ class Work(Frozen):
     working_dir: WorkingDir = "."
     """The working directory, relative to the job's directory on the node. An absolute path requires `image`."""
     env: Environment = Field(default_factory=dict)
-    """Environment variables. Names that start with `RM_` or `NORSK_` are reserved."""
+    """Environment variables. Names that start with `RM_` or `NORSK_` are reserved. On a node with GPUs, rmctl
+    overrides `CUDA_VISIBLE_DEVICES` and `NVIDIA_VISIBLE_DEVICES`."""
     secret_env: Annotated[dict[Text, SecretKey], AfterValidator(_environment)] = Field(default_factory=dict)
     """Environment variables whose values are read from secrets when the job starts."""
     parameters: dict[Text, Parameter] = Field(default_factory=dict)

@@ -34,7 +34,7 @@ class ReservedAmounts(Frozen):
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
     """Memory."""
     cores: Count = 0
-    """Whole cores."""
+    """Logical CPUs for jobs with `requiredCores`. The reservation holds their number, not particular ones."""
 
 
 class ReservationSpec(Spec):
@@ -63,7 +63,8 @@ class ReservationSpec(Spec):
     """Reserve an empty node entirely. The node may be cordoned."""
     binding: Literal["host", "node", "kubernetes"] = "host"
     """`host` takes devices from nodes with the capability `devices.limits`, which agents with devices have. `node`
-    takes a whole node. `kubernetes` takes nodes with the capability `binding.kubernetes`."""
+    takes a whole node. `kubernetes` takes nodes with the capability `binding.kubernetes`, and does nothing else: rmctl
+    does not talk to Kubernetes."""
     preemptible: Bool = False
     """Yield to a reservation with `preempts` that needs the capacity."""
     preempts: Bool = False

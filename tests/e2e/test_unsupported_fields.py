@@ -36,6 +36,19 @@ def test_apply_plan_and_create_refuse_a_new_manifest(served: Served, field: str)
     assert served.get(BUNDLES)["items"] == []
 
 
+@pytest.mark.parametrize(
+    ("kind", "spec", "field"),
+    [
+        ("pool", {"tiers": [{"name": "test", "kind": "simulated"}]}, "spec.tiers[0].kind"),
+        ("node", {"pool": "local", "provider": "simulated"}, "spec.provider"),
+        ("pool", {"tiers": [{"name": "own", "kind": "local-servers"}], "quota": {"gpu": 4}}, "spec.quota"),
+        ("node-service", {"job": {"command": ["true"]}, "provides": ["metrics"]}, "spec.provides"),
+    ],
+)
+def test_features_that_do_not_exist_are_refused(served: Served, kind: str, spec: dict[str, Any], field: str) -> None:
+    assert field in refused_fields(served.apply(a_document(kind, "other", spec=spec)))
+
+
 def test_a_stored_bundle_is_shown_restarted_applied_and_deleted(served: Served) -> None:
     spec = a_bundle(a_job_entry(**FIELDS))
     served.store.write(lambda tx: resources.create(tx, Ref("bundle", "ch-1", "default"), spec))
