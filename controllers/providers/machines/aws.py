@@ -46,7 +46,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "InsufficientCapacityOnHost": "NO_CAPACITY",
         "UnfulfillableCapacity": "NO_CAPACITY",
         "ReservationCapacityExceeded": "NO_CAPACITY",
-        "InvalidCapacityReservationId.NotFound": "NO_CAPACITY",  # EC2 forgets expired reservations
+        "InvalidCapacityReservationId.NotFound": "NO_CAPACITY",  # an expired reservation may no longer be listed
         "SpotMaxPriceTooLow": "NO_CAPACITY",
         "InsufficientFreeAddressesInSubnet": "SUBNET_FULL",
         "Unsupported": "NOT_OFFERED",
