@@ -223,6 +223,12 @@ class Aws(Cloud):
                 for one in reservation["Instances"]
             )
 
+    @contextmanager
+    def calling(self, service: str, region: str) -> Iterator[Any]:
+        """A client of any AWS service, with the same credentials and endpoint. Its errors become CallFailed."""
+        with _failures():
+            yield self._client(region, service)
+
     def _client(self, region: str, service: str = "ec2") -> Any:
         """Clients are thread-safe, but not the session that makes them."""
         with self._lock:
