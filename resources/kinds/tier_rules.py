@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from rmctl.resources.kinds.catalog_rules import catalog_findings
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.launch_rules import launch_findings, size_key
 from rmctl.resources.kinds.pool import Machine, Tier
@@ -21,6 +22,8 @@ def tier_findings(tier: Tier) -> Iterator[Finding]:
         yield Finding("name", tier.name, f"{problem}, got {quoted(tier.name)}")
     yield from _word("region", tier.region)
     yield from _words("zones", tier.zones)
+    yield from _words("instanceTypes", tier.instance_types)
+    yield from catalog_findings(tier)
     yield from _types(tier)
     yield from launch_findings(tier)
     if tier.machine is not None:
