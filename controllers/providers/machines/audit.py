@@ -19,13 +19,14 @@ from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine, Machin
 from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.controllers.supply import Supply
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import InstanceShape, Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
 from rmctl.resources.resource import Resource
-from rmctl.store import effects, events, nodes, pauses, resources
+from rmctl.store import catalogs, effects, events, nodes, pauses, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
@@ -280,5 +281,5 @@ def _shape(tx: Tx, pool: str, tier: str, instance_type: str) -> InstanceShape | 
     """The shape of the machine, as its tier describes it."""
     found = resources.find(tx, Ref("pool", pool)) if pool else None
     described = found.spec.tier(tier) if isinstance(found, Pool) else None
-    shapes = () if described is None else described.candidate_instance_types
-    return next((one for one in shapes if one.instance_type == instance_type), None)
+    supply = Supply({stored.tier: stored.catalog for stored in catalogs.list_current(tx, pool)})
+    return None if described is None else supply.shape(described, instance_type)
