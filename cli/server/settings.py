@@ -91,7 +91,7 @@ class Aws(Frozen):
     credentials: Text | None = None
     """The file of the profile."""
     endpoint: Text | None = None
-    """The address of another server that speaks the protocol of EC2."""
+    """The address of another server, which gets the calls to EC2, Systems Manager and the Price List API."""
     metadata: Text | None = None
     """The address of the metadata service that has the credentials of this machine's role, to use these."""
 
