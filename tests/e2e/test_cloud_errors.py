@@ -12,7 +12,6 @@ from urllib.parse import parse_qsl
 
 import pytest
 
-from rmctl.controllers.machine_requests import terminate_effect
 from rmctl.resources.kinds.pool import RootVolume
 from rmctl.store import effects, events
 from tests.support.cloud_sites import Ec2, Reply, ec2_error, served
@@ -267,22 +266,3 @@ def test_a_request_that_the_provider_cannot_read_names_the_field(aws: Stage, oci
     oci.launch(zone=None)
     oci.attempt()
     assert (oci.found().code, oci.found().error) == ("INVALID", "request.zone: required for OCI")
-
-
-def test_the_policy_of_the_page_allows_the_calls_of_the_server_and_no_others(aws: Stage) -> None:
-    """Tags in a launch need `CreateTags`, which is not a call of its own."""
-    from moto.iam.policy_validation import IAMPolicyDocumentValidator  # after the stage has configured moto
-
-    aws.restart(profile="tests")  # a client of its own, which remembers no image
-    page = (Path(__file__).parents[2] / "docs" / "clouds.md").read_text()
-    policy = page.partition("```json")[2].partition("```")[0]
-    IAMPolicyDocumentValidator(policy).validate()
-    actions = [statement["Action"] for statement in json.loads(policy)["Statement"]]
-    allowed = {one for action in actions for one in ([action] if isinstance(action, str) else action)}
-    aws.launch(launch_mode="spot", root_volume=RootVolume(size_gib=40))
-    aws.order(terminate_effect("aws", 1, "m1", aws.finish().external_ref or ""))
-    aws.finish("terminate/1")
-    aws.driver.list_fleets(aws.region)
-    assert aws.site is not None
-    called = {dict(parse_qsl(body.decode()))["Action"] for _, body in aws.site.requests}
-    assert allowed == {f"ec2:{name}" for name in (*called, "CreateTags")}

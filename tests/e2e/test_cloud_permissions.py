@@ -1,0 +1,56 @@
+"""The documented IAM policy, and the names of the stock images, against what the server really calls."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from rmctl.controllers.machine_requests import terminate_effect
+from rmctl.controllers.providers.machines.aws_catalog import STOCK_PARAMETERS, AwsCatalog
+from rmctl.controllers.providers.machines.catalog_lookup import look_up
+from rmctl.controllers.providers.machines.cloud import CallFailed
+from rmctl.controllers.providers.machines.oci_catalog import STOCK_SYSTEMS
+from rmctl.resources.kinds.catalog_rules import STOCK_IMAGES
+from rmctl.resources.kinds.pool import LaunchTemplate, Machine, RootVolume
+from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
+from tests.support.catalog_sites import REGION, CatalogEc2
+from tests.support.cloud_sites import Reservation
+from tests.support.cloud_stage import clouds_in, staged
+
+PAGE = Path(__file__).parents[2] / "docs" / "cloud-permissions.md"
+
+
+def test_the_policy_allows_the_calls_of_the_server_and_no_others(tmp_path: Path) -> None:
+    """Tags in a launch need `CreateTags`, which is not a call of its own."""
+    from moto.iam.policy_validation import IAMPolicyDocumentValidator  # after the sites have configured moto
+
+    policy = PAGE.read_text(encoding="utf-8").partition("```json")[2].partition("```")[0]
+    IAMPolicyDocumentValidator(policy).validate()
+    statements = [statement["Action"] for statement in json.loads(policy)["Statement"]]
+    allowed = {action for actions in statements for action in ([actions] if isinstance(actions, str) else actions)}
+    with clouds_in(tmp_path) as clouds, staged("aws", tmp_path, clouds) as stage:
+        site = clouds.doors["aws"].site = CatalogEc2(stage.clock)
+        cloud = clouds.client("aws")
+        stage.launch(launch_mode="spot", root_volume=RootVolume(size_gib=40))
+        instance = stage.finish().external_ref or ""
+        cloud.console_output(REGION, instance.partition("/")[2])
+        stage.order(terminate_effect("aws", 1, "m1", instance))
+        stage.finish("terminate/1")
+        stage.driver.list_fleets(REGION)
+        site.reservations["cr-1"] = Reservation("m5.large", f"{REGION}a", expired=True)
+        for refused in (
+            stage.request(launch_template=LaunchTemplate(id="lt-1", version=1)),
+            stage.request(launch_mode="reserved", capacity_reservation="cr-1"),
+        ):
+            with suppress(CallFailed):
+                cloud.launch("token", refused, {"Name": "m2"})
+        for spot in (False, True):
+            wanted = {"patterns": ("m6i.large",), "subnets": ("subnet-1",), "image": "debian-12", "machine": Machine()}
+            query = CatalogQuery(provider="aws", region=REGION, spot=spot, **wanted)
+            look_up(AwsCatalog(cloud), query, TierCatalog(), stage.clock.time)
+    assert allowed == {*site.actions, "ec2:CreateTags"}
+
+
+def test_every_stock_image_that_is_accepted_can_be_resolved() -> None:
+    assert {"aws": tuple(STOCK_PARAMETERS), "oci": tuple(STOCK_SYSTEMS)} == STOCK_IMAGES
