@@ -31,6 +31,7 @@ from rmctl.resources.names import ROLES, Ref
 from rmctl.resources.records.condition_names import CONDITION_NAMES
 from rmctl.resources.resource import Spec
 from rmctl.resources.substitution import PARAMETER, RUN_TIME, reference_names
+from rmctl.resources.tier_catalog import WILDCARDS, matches
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 NODE_SERVICES = "nodeServices"
@@ -415,11 +416,12 @@ def _spare_shape(spec: SparePoolSpec, pool: PoolSpec) -> list[FieldError]:
     tier = pool.elastic_tier
     if tier is None:
         return []
-    types = [shape.instance_type for shape in tier.candidate_instance_types]
+    types, patterns = [shape.instance_type for shape in tier.candidate_instance_types], tier.instance_types
     where = f"of tier {tier.name}, the first elastic one of pool {spec.pool}"
     problems = []
-    if spec.shape.instance_type not in types:
-        message = f'"{spec.shape.instance_type}" is not one {where}: {", ".join(types)}'
+    is_pattern = any(sign in spec.shape.instance_type for sign in WILDCARDS)
+    if spec.shape.instance_type not in types and (is_pattern or not matches(spec.shape.instance_type, patterns)):
+        message = f'"{spec.shape.instance_type}" is not one {where}: {", ".join((*types, *patterns))}'
         problems.append(FieldError("spec.shape.instanceType", message))
     if tier.region not in (None, spec.shape.region):
         message = f'"{spec.shape.region}" is not that {where}: {tier.region}'

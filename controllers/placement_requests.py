@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers.instance_description import GPU, PROCESS, planned_shape
+from rmctl.controllers.instance_types import is_declared
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import (
@@ -181,6 +182,8 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
 def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
     """The planned shape, closed if no place of the tier can launch it now."""
     planned = planned_shape(shape, tier.machine)
+    if shape.gpus and not is_declared(tier, shape.instance_type):
+        planned = replace(planned, gpu_only=True)
     if places := supply.open_places(tier, shape.instance_type):
         return planned if places == tier.places else replace(planned, zones=supply.zones(tier, places))
     backoffs = supply.backoffs(tier, shape.instance_type)

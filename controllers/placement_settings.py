@@ -32,6 +32,8 @@ class Scheduling:
     """How often a spare pool is reconciled if nothing wakes it."""
     regions: Mapping[str, str] = field(default_factory=dict)
     """By kind of tier, the region of machines whose tier names none."""
+    catalogs: frozenset[str] = frozenset()
+    """The kinds of tiers whose catalogs this server refreshes."""
 
     def of(self, policy: PoolPolicy, pool: PoolSpec) -> PoolPolicy:
         """Add the ranking and the plugins of this server to the policy of a pool."""

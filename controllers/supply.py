@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from rmctl.controllers.instance_types import obstacle_of, shapes_of
 from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, Tier
 from rmctl.resources.records.machine import SoldOut
 from rmctl.resources.tier_catalog import TierCatalog
@@ -41,16 +41,11 @@ class Supply:
 
     def obstacle(self, tier: Tier) -> str:
         """Why the tier cannot launch any instance, or ""."""
-        if tier.lacks_machine:
-            return NO_MACHINE
-        if tier.machine is not None and tier.machine.stock_image is not None and not self.catalog(tier).image:
-            return f"stock image {tier.machine.stock_image} has not been resolved yet"
-        return ""
+        return NO_MACHINE if tier.lacks_machine else obstacle_of(tier, self.catalog(tier))
 
     def shapes(self, tier: Tier) -> tuple[InstanceShape, ...]:
         """The tier's instance types, in the order in which they are tried."""
-        shapes = tier.candidate_instance_types
-        return tuple(sorted(shapes, key=_price)) if tier.chooses_cheapest else shapes
+        return shapes_of(tier, self.catalog(tier))
 
     def shape(self, tier: Tier, instance_type: str) -> InstanceShape | None:
         return next((shape for shape in self.shapes(tier) if shape.instance_type == instance_type), None)
@@ -84,8 +79,3 @@ class Supply:
 
 
 NO_SUPPLY = Supply()
-
-
-def _price(shape: InstanceShape) -> float:
-    """A type without a price sorts last."""
-    return math.inf if shape.price_per_hour is None else shape.price_per_hour

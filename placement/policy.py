@@ -41,6 +41,8 @@ class Shape:
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of such a machine, with those for capabilities (see `capability_labels`)."""
     images: frozenset[str] = frozenset()
+    gpu_only: bool = False
+    """Whether it is launched only for requests with GPUs."""
     board: NodeDevices | None = None
     """The devices of such a machine. Their links are unknown."""
     closed: str = ""

@@ -12,6 +12,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, Request, driver_label, label_text
 from rmctl.placement.services import Service, claims_to_come
+from rmctl.placement.type_refusals import summarize, wants_gpus
 from rmctl.placement.wording import port_in_use, shortage
 
 
@@ -43,7 +44,7 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
         problems.append("none of its zones has the jobs that this one must join")
     misfits = [misfit(request, shape, tier.name, context.services) for shape in tier.shapes]
     if all(misfits):
-        problems += [problem for problem in misfits if problem] or ["it has no instance type"]
+        problems += summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance type"]
     if problems:
         return "; ".join(problems)
     fitting = (shape for shape, problem in zip(tier.shapes, misfits, strict=True) if problem is None)
@@ -70,6 +71,8 @@ def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, .
 
     An empty machine has only node services.
     """
+    if shape.gpu_only and not wants_gpus(request):
+        return f"{shape.instance_type} is launched only for jobs with GPUs"
     labels = {key: (value, "system") for key, value in shape.labels.items()}
     empty = NodeView(name="", pool=request.pool, tier=tier, labels=labels, capacity=shape.capacity, board=shape.board)
     if services:

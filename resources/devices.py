@@ -38,3 +38,9 @@ class Booking(NamedTuple):
 
     device: str
     units: int = WHOLE
+
+
+def gpu_model(product: str) -> str:
+    """`NVIDIA A100-SXM4-80GB` is an A100: the first word with a digit, up to a hyphen."""
+    stems = (word.partition("-")[0] for word in product.split())
+    return next((stem for stem in stems if any(map(str.isdigit, stem))), product)

@@ -111,6 +111,13 @@ class DevicesSet:
 
 
 @dataclass(slots=True)
+class CatalogChanged:
+    """A tier of this pool has a new catalog revision."""
+
+    pool: str
+
+
+@dataclass(slots=True)
 class EffectFinished:
     """An attempt of an effect was answered; `code` is empty if the answer has none."""
 

@@ -19,7 +19,7 @@ from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.resource import Resource
-from rmctl.store import nodes, queue, template_users
+from rmctl.store import catalogs, nodes, queue, template_users
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger, move_slots
 from rmctl.store.db.statements import prepared
@@ -187,6 +187,8 @@ def after_delete(tx: Tx, resource: Resource[Any, Any]) -> None:
                 ledger.release(tx, allocation.id)
         case "interruption":
             ledger.unblock(tx, resource.name, ledger.DRAINING, str(resource.ref))
+        case "pool":
+            catalogs.drop(tx, resource.name)
         case "template":
             _wake_users(tx, resource)
 

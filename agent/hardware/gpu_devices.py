@@ -6,12 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from rmctl.resources.devices import Device
+from rmctl.resources.devices import Device, gpu_model
 from rmctl.resources.selectors import spelling
 
 GPU = "gpu"
 GIB = 1 << 30
-MAKERS = ("NVIDIA", "Tesla", "Quadro", "GeForce")
 NO_LINKS: Mapping[str, str] = MappingProxyType({})
 
 
@@ -60,16 +59,10 @@ def devices_of(cards: Iterable[Gpu]) -> list[Device]:
     return [device for card in cards for device in _devices(card)]
 
 
-def model_of(product: str) -> str:
-    """`NVIDIA A100-SXM4-80GB` is an A100: the first word with a digit, up to a hyphen."""
-    words = [word for word in product.split() if word not in MAKERS]
-    return next((word.partition("-")[0] for word in words if any(map(str.isdigit, word.partition("-")[0]))), product)
-
-
 def _devices(card: Gpu) -> Iterator[Device]:
     attributes = {
         "gpuProduct": card.product or None,
-        "gpuModel": model_of(card.product) or None,
+        "gpuModel": gpu_model(card.product) or None,
         "vramGiB": _gib(card.memory),
         "numaNode": card.numa,
         "architecture": card.architecture,

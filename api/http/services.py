@@ -19,11 +19,13 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Answer
+from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance.capacity_audit import Finding
@@ -169,6 +171,8 @@ class Services:
     """Asks the providers of machines, and returns what they and the store disagree about."""
     settle_machines: Callable[[], Sequence[Finding]] = tuple
     """As `compare_machines`, and adopts the machines that have no node."""
+    preview_catalogs: Callable[[Pool], Mapping[str, TierCatalog]] | None = None
+    """Asks the providers for the catalogs that a pool would get, by tier. None if the server has no cloud."""
     secrets: SecretFiles | None = None
     """The values of secrets; None if this server stores none."""
     lend: Callable[[Ref, Path, Path], None] | None = None

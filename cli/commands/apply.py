@@ -323,7 +323,7 @@ def _plan(
         path = f"{paths.PLAN}?trace=true" if trace else paths.PLAN
         answer = _post(session, path, {"fieldManager": MANAGER}, manifests)
         items = answer.get("items", [])
-        bought = {name: answer[name] for name in ("machines", "spend") if name in answer}
+        bought = {name: answer[name] for name in ("catalogs", "machines", "spend") if name in answer}
         admission = _admission(answer)
     if only:
         items, admission = _with_jobs(items, only), {}

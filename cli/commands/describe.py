@@ -20,6 +20,7 @@ from rmctl.cli.output.formats import emit, emit_json, emit_yaml
 from rmctl.cli.output.tables import grid, lines
 from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.cli.views import finalizers, moves, peers
+from rmctl.cli.views.catalogs import catalog_sections
 from rmctl.cli.views.details import details, file_rows, run_rows
 from rmctl.cli.views.summary import Summary, first_line
 from rmctl.cli.views.wire import Document, World, conditions, metadata, ready, spec, status, title
@@ -115,6 +116,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, *, effec
     _section(
         "Jobs" if document.get("kind") == "drain" else "Phases", lines(_move_cells(document, world)), safe_already=True
     )
+    for heading, rows in catalog_sections(document, world):
+        _section(heading, rows, safe_already=True)
     _section("Files", lines(file_rows(document)), safe_already=True)
     _section("Uses the address of", lines(peers.used_jobs(document)), safe_already=True)
     _section("Its address is used by", [f"job/{name}" for name in _users(session, document)])

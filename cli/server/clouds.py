@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn, cast
 
 from rmctl.api.listeners import listener
 from rmctl.cli.server.settings import Aws, Oci, ServerSettings
+from rmctl.controllers.providers.machines.catalog_source import CatalogSource
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.resources.validation import FieldError, Invalid
@@ -17,6 +18,10 @@ from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
+
+if TYPE_CHECKING:
+    from rmctl.controllers.providers.machines.aws import Aws as Ec2
+    from rmctl.controllers.providers.machines.oci import Oci as OciCompute
 
 EVERYWHERE = ("0.0.0.0", "[::]", "")  # noqa: S104  they are refused
 FLEET = "fleet"
@@ -63,6 +68,21 @@ def drivers(
         return []
     fleet = store.write(partial(_fleet, new=environment.uuid))
     return [MachineDriver(cloud, environment, fleet=fleet, join_token=join_token) for cloud in clouds]
+
+
+def catalog_sources(clouds: Sequence[Cloud]) -> list[CatalogSource]:
+    """Each SDK is imported only if its cloud is configured."""
+    sources: list[CatalogSource] = []
+    for cloud in clouds:
+        if cloud.provider == "aws":
+            from rmctl.controllers.providers.machines.aws_catalog import AwsCatalog
+
+            sources.append(AwsCatalog(cast("Ec2", cloud)))
+        else:
+            from rmctl.controllers.providers.machines.oci_catalog import OciCatalog
+
+            sources.append(OciCatalog(cast("OciCompute", cloud)))
+    return sources
 
 
 def _fleet(tx: Tx, new: Callable[[], str]) -> str:

@@ -26,7 +26,7 @@ from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
 from rmctl.cli.server import experiments
-from rmctl.cli.server.clouds import drivers
+from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, folders
 from rmctl.cli.server.sockets import names_of_this_machine, tcp_socket, unix_socket
@@ -44,6 +44,7 @@ from rmctl.controllers.plugins.host import PluginHost as Plugins
 from rmctl.controllers.providers.agent_commands import Command
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
+from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS
@@ -119,6 +120,7 @@ class Server:
         )
         machines = drivers(clouds, self._store, self._environment, self._join_token)
         self._audit = MachineAudit(self._store, self._environment, machines)
+        self._catalogs = CatalogRefresh(self._store, self._environment, catalog_sources(clouds))
         self._manager = Manager(
             self._store,
             self._environment,
@@ -165,6 +167,7 @@ class Server:
         await asyncio.to_thread(self._audit.prepare)
         await asyncio.to_thread(self._manager.start)
         self._audit.start()
+        self._catalogs.start()
         token = _listener_token(self._settings.folder) if http else ""
         credentials = self._authority.grpc_credentials() if self._authority else None
         others = [self._relay.handler()] if self._relay else []
@@ -231,6 +234,7 @@ class Server:
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
         await asyncio.to_thread(self._audit.stop)
+        await asyncio.to_thread(self._catalogs.stop)
         await asyncio.to_thread(self._definitions.stop)
         await asyncio.to_thread(self._manager.stop)
 
@@ -323,6 +327,7 @@ class Server:
             strays=self._agents.strays,
             compare_machines=self._audit.compare,
             settle_machines=self._audit.settle,
+            preview_catalogs=self._catalogs.preview if self._manager.fleet.scheduling.catalogs else None,
         )
 
 

@@ -67,7 +67,8 @@ def run(
             clouds = connect(settings)
             if clouds:
                 check_agent_address(settings)
-                scheduling = replace(scheduling, regions={cloud.provider: cloud.region for cloud in clouds})
+                regions = {cloud.provider: cloud.region for cloud in clouds}
+                scheduling = replace(scheduling, regions=regions, catalogs=frozenset(regions))
         except Invalid as invalid:
             return _fail("; ".join(map(str, invalid.errors)), 2)
         return _serve(data, settings, scheduling, plugins, clouds)

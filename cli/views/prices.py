@@ -7,12 +7,14 @@ from collections.abc import Iterator
 
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import safe
+from rmctl.cli.views.catalogs import planned_catalog_lines
 from rmctl.cli.views.wire import Document
 from rmctl.resources.quantities import format_price, format_spend
 
 
 def purchase_lines(plan: Document) -> Iterator[str]:
     """The machines that a plan would buy, equal ones together, and what their pools would spend."""
+    yield from planned_catalog_lines(plan)
     counts = Counter(tuple(_cells(machine)) for machine in plan.get("machines") or ())
     if counts:
         yield "machines that would be bought"

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, TypeVar
 
+from rmctl.controllers.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
@@ -117,6 +118,7 @@ class PoolController:
             *_conditions(resource, view, silent, unhealthy_nodes, view.claimed, cap, troubles.values()),
             *_provider_state(resource, troubles),
             *_churn(resource, reclaims, recommendations),
+            *catalog_conditions(resource, view.catalogs),
         )
         status = PoolStatus(
             observed_generation=resource.generation,
@@ -240,6 +242,7 @@ def _tier(tier: Tier, view: PoolView, home: str, refused: BackOff | None) -> Tie
         nodes=len(mine),
         prospective=sum(node.status.phase in COMING for node in mine if node.spec.provider != "agent"),
         max_nodes=tier.max_nodes,
+        catalog=catalog_status(tier, view.catalogs),
         free_capacity=round(sum(_vcpu(node, "free") for node in mine), 3),
         price_per_hour=_price(tier, view),
         backoff=tuple(
@@ -313,7 +316,7 @@ def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
         shapes = next(one.shapes for one in policy.tiers if one.name == tier.name)
         if tier.max_nodes is not None and nodes >= tier.max_nodes:
             reasons.append("AtMaxNodes")
-        elif all(shape.closed for shape in shapes):
+        elif shapes and all(shape.closed for shape in shapes):
             reasons.append("SpendCeiling" if any(shape.budget is not None for shape in shapes) else "OutOfStock")
     return reasons[0] if reasons and len(reasons) == len(tiers) else "NoFit"
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.current_catalogs import replayed_catalogs
 from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import changes
@@ -84,7 +85,10 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
     sold_out = tuple(SoldOut(**one) for one in inputs.get("soldOut", ()))
-    supply = Supply(sold_out=sold_out, spent=inputs.get("spent", 0.0))
+    catalogs = replayed_catalogs(tx, job.spec.pool, inputs)
+    if catalogs is None:
+        return Replay(None, decided, {}, "the catalog that it used is no longer retained")
+    supply = Supply(catalogs, sold_out, inputs.get("spent", 0.0))
     policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
     again = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
     changed = "" if again == decided else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())

@@ -31,6 +31,7 @@ from rmctl.store.capacity import device_bookings, ledger, placement_log
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import (
     BlocksChanged,
+    CatalogChanged,
     DevicesSet,
     NodeReported,
     Released,
@@ -43,7 +44,7 @@ from rmctl.store.store import Store
 
 FOLLOWED = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
-)
+) | {CatalogChanged}
 """The notes that change the view."""
 
 
@@ -208,6 +209,8 @@ class Fleet:
                     self._facts[facts.node] = facts
                     self._unheard.discard(facts.node)
                     self._show(facts.node)
+                case CatalogChanged(pool=pool):
+                    self.gained.add(pool)
                 case _:
                     pass
         self.gained -= {pool for pool in self.gained if not self._waiting.get(pool)}

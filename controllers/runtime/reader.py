@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from rmctl.controllers.current_catalogs import current_catalogs
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.fleet import Fleet
@@ -121,7 +122,7 @@ class SnapshotReader:
         return self._fleet.preempting(pool)
 
     def catalogs(self, pool: str) -> Mapping[str, TierCatalog]:
-        return {}
+        return current_catalogs(self._tx, pool, self.scheduling())
 
     def sold_out(self, pool: str) -> Sequence[SoldOut]:
         return machines.sold_out_places(self._tx, pool)

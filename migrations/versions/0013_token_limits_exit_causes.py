@@ -1,4 +1,4 @@
-"""Project limits and parents of credentials, exit causes, undo guards, and the image digests of a generation."""
+"""Project limits and parents of credentials, exit causes, undo guards, image digests, and the catalogs of tiers."""
 
 from __future__ import annotations
 
@@ -40,3 +40,14 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id", name=op.f("pk_undo_guards")),
     )
     op.create_index(op.f("ix_undo_guards_ended_at"), "undo_guards", ["ended_at"])
+    op.create_table(
+        "catalogs",
+        sa.Column("pool", sa.Text(), nullable=False),
+        sa.Column("tier", sa.Text(), nullable=False),
+        sa.Column("revision", sa.BigInteger(), nullable=False),
+        sa.Column("document", sa.Text(), nullable=False),
+        sa.Column("refreshed_at", sa.Double(), nullable=True),
+        sa.Column("due_at", sa.Double(), nullable=True),
+        sa.Column("failures", sa.Integer(), nullable=False),
+        sa.PrimaryKeyConstraint("pool", "tier", "revision", name=op.f("pk_catalogs")),
+    )

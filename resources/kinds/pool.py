@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone
+from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -163,6 +164,9 @@ class Tier(Frozen):
     `instanceTypes`."""
     instance_types: tuple[Text, ...] = ()
     """Names or patterns of instance types, such as `m6i.*`. Their sizes and prices come from the provider."""
+    prices: dict[Text, Annotated[Number, Field(gt=0)]] = Field(default_factory=dict)
+    """Hourly prices by instance type, which replace the provider's. On OCI, which reports none, `instanceTypes`
+    selects only the types that have one here."""
     choose: Literal["first", "cheapest"] | None = None
     """Which of the types that fit a job is launched. Defaults to `cheapest` with `instanceTypes`, otherwise to the
     `first` listed."""
@@ -446,6 +450,8 @@ class TierStatus(Frozen):
     refused: BackOff | None = None
     """The last launch for which the provider rejected the server's credentials. Cleared by a successful launch, or
     after an hour without an attempt."""
+    catalog: CatalogStatus | None = None
+    """What the provider has reported about the tier. Unset if nothing needs to be looked up."""
 
 
 class Reclaim(Frozen):

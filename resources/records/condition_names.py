@@ -18,5 +18,6 @@ CONDITION_NAMES = frozenset(
     RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling SpotInterruption
     Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable Underflow
     Unhealthy Unreachable Unschedulable Waiting Watching Withdrawn ZoneUnknown
+    CatalogDegraded LookupFailed NoMatchingTypes
     """.split()
 )

@@ -15,6 +15,7 @@ OWNERS = {
     "node_scalars": ("node", "n"),
     "node_blocks": ("node", "n"),
     "node_facts": ("node", "b_node"),
+    "catalogs": ("pool", "b_pool"),
 }
 """The tables whose rows are kept, and the parameters of statements that name the owner of the rows."""
 

@@ -386,6 +386,17 @@ sold_out = Table(
     Column("reason", Text, nullable=False),
     Column("code", Text),
 )
+catalogs = Table(
+    "catalogs",
+    metadata,
+    Column("pool", Text, primary_key=True),
+    Column("tier", Text, primary_key=True),
+    Column("revision", BigInteger, primary_key=True),
+    Column("document", Text, nullable=False),
+    Column("refreshed_at", Double),
+    Column("due_at", Double),
+    Column("failures", Integer, nullable=False),
+)
 pool_usage = Table(
     "pool_usage",
     metadata,

@@ -12,7 +12,7 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.wire import to_wire
-from rmctl.store import effects, events, nodes, resources
+from rmctl.store import catalogs, effects, events, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.kept import Kept
 from rmctl.store.db.transaction import Tx
@@ -33,6 +33,7 @@ READ: Mapping[str, Callable[[Tx, str], tuple[Any, ...]]] = {
     "node_scalars": ledger.free_amounts,
     "node_blocks": ledger.block_rows,
     "node_facts": lambda tx, node: tuple(filter(None, [nodes.facts(tx, node)])),
+    "catalogs": catalogs.list_current,
     "owned": lambda tx, uid: tuple(one.ref for one in resources.children(tx, uid)),
     "labelled": lambda tx, name: tuple(one.ref for one in resources.labelled(tx, *labels.parse_list_name(name))),
 }

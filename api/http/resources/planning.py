@@ -11,12 +11,16 @@ from starlette.routing import Route
 from rmctl.api.http import messages, queries
 from rmctl.api.http.resources import batch, writes
 from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
+from rmctl.api.http.resources.catalog_previews import CatalogPreviews, catalog_summaries, catalog_warnings
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
+from rmctl.controllers.current_catalogs import use_in_draft
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.pool import Pool
 from rmctl.store.db.transaction import Tx
+from rmctl.store.draft import has_new_spec
 
 
 class PlanRoutes:
@@ -25,6 +29,7 @@ class PlanRoutes:
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
         self._threads = threads
+        self._catalogs = CatalogPreviews(services)
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/plan", self.plan, methods=["POST"])]
@@ -38,13 +43,27 @@ class PlanRoutes:
         options, submissions, _ = await batch.read_request(request, planned=True)
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
 
+        def changed_pools(tx: Tx) -> list[Pool]:
+            results = batch.apply(tx, submissions, options, self._services.criteria)
+            written = (result.resource for result in results if has_new_spec(tx, result.resource.ref))
+            return [pool for pool in written if isinstance(pool, Pool) and pool.spec.elastic_tier is not None]
+
+        looks_up = self._catalogs.are_open_to(caller) and any(item.ref.kind == "pool" for item in submissions)
+        pools = await self._threads.write(changed_pools, dry_run=True) if looks_up else []
+        catalogs = await self._catalogs.look_up(pools) if pools else {}
+
         def apply_and_preview(tx: Tx) -> Response:
             fleet = copy_fleet(tx, self._services)
+            for name, previewed in catalogs.items():
+                use_in_draft(tx, name, previewed)
             results = batch.apply(tx, submissions, options, self._services.criteria)
             texts = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
             plan = plan_document(results, foresee(tx, self._services, fleet, results, caller, traced=traced))
             placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
             texts += [f"{job['job']} {text}" for job in placements for text in job.get("warnings", ())]
+            if summaries := catalog_summaries(pools, catalogs):
+                plan["catalogs"] = summaries
+                texts += catalog_warnings(summaries)
             return messages.json_response(plan, warnings=(*pause_warnings(tx), *texts))
 
         return await self._threads.write(apply_and_preview, dry_run=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from rmctl.controllers import placement_requests
+from rmctl.controllers import current_catalogs, placement_requests
 from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import (
     group,
@@ -272,6 +272,7 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
         **({"soldOut": [one.__dict__ for one in builder.view.supply.sold_out]} if builder.view.supply.sold_out else {}),
         **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
+        **current_catalogs.replay_inputs(builder.view.supply.catalogs),
         "status": _remembered(builder.status),
     }
 

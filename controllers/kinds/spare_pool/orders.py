@@ -52,15 +52,15 @@ def order(
     if pool is None or (tier := pool.spec.elastic_tier) is None:
         message = f"pool {resource.spec.pool} starts no machines: give it an elastic tier, or lower targetCount"
         return (), Obstacle("NoElasticTier", message)
-    shape = market.supply.shape(tier, resource.spec.shape.instance_type)
-    if shape is None:
-        gone = f"tier {tier.name} offers no {resource.spec.shape.instance_type} any more: change shape.instanceType"
-        return (), Obstacle("InvalidShape", gone)
     if tier.kind not in market.clouds:
         return (), Obstacle("NoAccess", f"tier {tier.name}: the settings of the server have no [{tier.kind}]")
     if problem := market.supply.obstacle(tier):
         message = f"tier {tier.name} of pool {pool.name} launches nothing: {problem}"
         return (), Obstacle("NoElasticTier", message)
+    shape = market.supply.shape(tier, resource.spec.shape.instance_type)
+    if shape is None:
+        gone = f"tier {tier.name} offers no {resource.spec.shape.instance_type} any more: change shape.instanceType"
+        return (), Obstacle("InvalidShape", gone)
     if status.next_attempt_at is not None and now < status.next_attempt_at:
         words = f"{status.problem}; the next machine is ordered at {rfc3339(status.next_attempt_at)}"
         return (), Obstacle("BackingOff", words, status.next_attempt_at)

@@ -167,7 +167,7 @@ class Aws(Cloud):
             retries={"total_max_attempts": 1}, connect_timeout=CONNECT_SECONDS, read_timeout=read_seconds
         )
         self._lock = Lock()
-        self._clients: dict[str, Any] = {}
+        self._clients: dict[tuple[str, str], Any] = {}
         self._root_devices: dict[tuple[str, str], str] = {}
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
@@ -210,15 +210,21 @@ class Aws(Cloud):
                 for one in reservation["Instances"]
             )
 
-    def _client(self, region: str) -> Any:
+    @contextmanager
+    def calling(self, service: str, region: str) -> Iterator[Any]:
+        """A client of any AWS service, with the same credentials and endpoint. Its errors become CallFailed."""
+        with _failures():
+            yield self._client(region, service)
+
+    def _client(self, region: str, service: str = "ec2") -> Any:
         """Clients are thread-safe, but not the session that makes them."""
         with self._lock:
-            client = self._clients.get(region)
+            client = self._clients.get((service, region))
             if client is None:
                 client = self._session.client(
-                    "ec2", region_name=region, endpoint_url=self._endpoint, config=self._config
+                    service, region_name=region, endpoint_url=self._endpoint, config=self._config
                 )
-                self._clients[region] = client
+                self._clients[service, region] = client
             return client
 
     def _order(self, client: Any, request: MachineRequest, tags: Mapping[str, str]) -> dict[str, Any]:

@@ -169,6 +169,12 @@ class Oci(Cloud):
         if captured.data.lifecycle_state == "FAILED":
             raise CallFailed("LATER", "oci failed to capture the console")
 
+    @contextmanager
+    def listing(self, operation: str, region: str, **filters: str) -> Iterator[list[Any]]:
+        """All items of a list operation of Compute. Errors, also those in reading the items, become CallFailed."""
+        with _failures():
+            yield self._every(getattr(self._client(ComputeClient, region), operation), limit=self._page, **filters)
+
     def _every(self, call: Callable[..., Any], **options: Any) -> list[Any]:
         """The items of all pages. The SDK's own way of paging retries every call for minutes."""
         answer = call(self._compartment, **options)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.hardware.gpu_devices import model_of
+from rmctl.resources.devices import gpu_model
 from tests.support.nvml_library import Machine, build
 
 H100 = "NVIDIA H100 80GB HBM3"
@@ -221,4 +221,4 @@ def test_without_a_driver_there_are_no_cards(tmp_path: Path, library: Path) -> N
     ],
 )
 def test_the_model_is_the_word_that_people_say(product: str, model: str) -> None:
-    assert model_of(product) == model
+    assert gpu_model(product) == model

@@ -29,7 +29,8 @@ def upgrade_again(store: Store) -> None:
         connection.exec_driver_sql("ALTER TABLE instances DROP COLUMN cause")
         for column in ("guard", "images"):
             connection.exec_driver_sql(f"ALTER TABLE generations DROP COLUMN {column}")
-        connection.exec_driver_sql("DROP TABLE undo_guards")
+        for table in ("undo_guards", "catalogs"):
+            connection.exec_driver_sql(f"DROP TABLE {table}")
         migration.upgrade()
 
 

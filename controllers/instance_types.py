@@ -1,0 +1,132 @@
+"""Which instance types a tier can launch, given its spec and its catalog, and why others are left out."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from enum import Enum, auto
+
+from rmctl.resources.kinds.pool import InstanceShape, Tier
+from rmctl.resources.tier_catalog import WILDCARDS, Offering, TierCatalog, matches
+
+
+class Exclusion(Enum):
+    """Why a type that a pattern matches is not launched."""
+
+    ARCHITECTURE = auto()
+    FLEXIBLE = auto()
+    ZONES = auto()
+    NO_DRIVERS = auto()
+    NO_PRICE = auto()
+
+
+def shapes_of(tier: Tier, catalog: TierCatalog) -> tuple[InstanceShape, ...]:
+    """In the order in which they are tried: by price, or else the declared types and then each pattern's, by price."""
+    shapes = [_priced(tier, catalog, shape) for shape in tier.candidate_instance_types]
+    taken = {shape.instance_type for shape in shapes}
+    for pattern in tier.instance_types:
+        usable = (offering for offering in _matching(catalog, pattern) if not _exclusion(tier, catalog, offering))
+        discovered = [_discovered(tier, offering) for offering in usable if offering.shape.instance_type not in taken]
+        shapes += sorted(discovered, key=_price)
+        taken.update(shape.instance_type for shape in discovered)
+    return tuple(sorted(shapes, key=_price) if tier.chooses_cheapest else shapes)
+
+
+def is_declared(tier: Tier, instance_type: str) -> bool:
+    return any(shape.instance_type == instance_type for shape in tier.candidate_instance_types)
+
+
+def obstacle_of(tier: Tier, catalog: TierCatalog) -> str:
+    """Why the catalog keeps the tier from launching anything, or ""."""
+    if catalog.awaits == tier.name:
+        return f"it is waiting for {tier.kind} to report its {_subjects(tier)}"
+    if catalog.awaits:
+        return f"tier {catalog.awaits} is tried first, and is waiting for its provider's catalog"
+    if tier.machine is not None and tier.machine.stock_image is not None and not catalog.image:
+        cause = f": {catalog.problems['image']}" if "image" in catalog.problems else " yet"
+        return f"stock image {tier.machine.stock_image} has not been resolved{cause}"
+    if tier.instance_types and not shapes_of(tier, catalog):
+        cause = catalog.problems.get("types") or catalog.problems.get("prices")
+        return f"it has no instance types: {cause or next(empty_patterns(tier, catalog), 'none are known yet')}"
+    return ""
+
+
+def empty_patterns(tier: Tier, catalog: TierCatalog) -> Iterator[str]:
+    """An explanation for each pattern that selects nothing, unless the provider's error is the explanation."""
+    if catalog.query is None or "types" in catalog.problems:
+        return
+    for pattern in tier.instance_types:
+        offerings = _matching(catalog, pattern)
+        reasons = Counter(_exclusion(tier, catalog, offering) for offering in offerings)
+        if None in reasons or any(matches(shape.instance_type, [pattern]) for shape in tier.candidate_instance_types):
+            continue
+        if not offerings:
+            is_family = not any(sign in pattern for sign in f".{WILDCARDS}")
+            hint = f'; for a whole family, write "{pattern}.*"' if is_family else ""
+            yield f'"{pattern}" matches no instance type of {tier.kind} in {catalog.query.region}{hint}'
+        elif Exclusion.NO_PRICE not in reasons or "prices" not in catalog.problems:
+            nearest = max((reason for reason in reasons if reason), key=lambda reason: reason.value)
+            example = next(offering for offering in offerings if _exclusion(tier, catalog, offering) is nearest)
+            yield f'"{pattern}" matches no usable type: {example.shape.instance_type} {_words(nearest, tier, example)}'
+
+
+def _matching(catalog: TierCatalog, pattern: str) -> list[Offering]:
+    return [offering for offering in catalog.types if matches(offering.shape.instance_type, (pattern,))]
+
+
+def _exclusion(tier: Tier, catalog: TierCatalog, offering: Offering) -> Exclusion | None:
+    machine = tier.machine
+    if machine is not None and offering.architecture != machine.architecture:
+        return Exclusion.ARCHITECTURE
+    if offering.flexible:
+        return Exclusion.FLEXIBLE
+    zones = catalog.zones_of(tier.subnet_places, tier.zones)
+    if offering.zones is not None and not (offering.zones if zones is None else zones.intersection(offering.zones)):
+        return Exclusion.ZONES
+    if offering.shape.gpus and machine is not None and machine.stock_image is not None and not machine.setup:
+        return Exclusion.NO_DRIVERS
+    if offering.shape.price_per_hour is None and offering.shape.instance_type not in tier.prices:
+        return Exclusion.NO_PRICE
+    return None
+
+
+def _words(exclusion: Exclusion, tier: Tier, offering: Offering) -> str:
+    match exclusion:
+        case Exclusion.ARCHITECTURE:
+            return f"is {offering.architecture}, which is not the tier's machine.architecture"
+        case Exclusion.FLEXIBLE:
+            return "has a flexible size; declare it in candidateInstanceTypes"
+        case Exclusion.ZONES:
+            return "is not offered in the tier's zones"
+        case Exclusion.NO_DRIVERS:
+            return "has GPUs, and a stock image has no drivers; use machine.image, or install them in machine.setup"
+        case Exclusion.NO_PRICE:
+            return f"has no {tier.launch_mode} price from {tier.kind}; give it one in the tier's prices"
+
+
+def _priced(tier: Tier, catalog: TierCatalog, declared: InstanceShape) -> InstanceShape:
+    """A declared type without a price gets the one that it would have if it were not declared."""
+    if declared.price_per_hour is not None:
+        return declared
+    offering = catalog.offering(declared.instance_type)
+    price = tier.prices.get(declared.instance_type, None if offering is None else offering.shape.price_per_hour)
+    return declared if price is None else declared.model_copy(update={"price_per_hour": price})
+
+
+def _discovered(tier: Tier, offering: Offering) -> InstanceShape:
+    price = tier.prices.get(offering.shape.instance_type)
+    return offering.shape if price is None else offering.shape.model_copy(update={"price_per_hour": price})
+
+
+def _price(shape: InstanceShape) -> float:
+    """A type without a price sorts last."""
+    return math.inf if shape.price_per_hour is None else shape.price_per_hour
+
+
+def _subjects(tier: Tier) -> str:
+    if tier.instance_types:
+        return "instance types and prices"
+    if tier.machine is not None and tier.machine.stock_image is not None:
+        return "stock image"
+    return "subnets' zones" if tier.subnet_places else "shapes" if tier.kind == "oci" else "image"

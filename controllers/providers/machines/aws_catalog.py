@@ -1,0 +1,171 @@
+"""Instance types, prices, subnets and images from EC2, the Price List API and Systems Manager."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Any
+
+from rmctl.controllers.providers.machines.aws import Aws
+from rmctl.controllers.providers.machines.catalog_source import ANY_ZONE, CatalogSource, Prices, naming, offering_of
+from rmctl.controllers.providers.machines.cloud import CallFailed
+from rmctl.resources.devices import gpu_model
+from rmctl.resources.kinds.pool import GpuShape
+from rmctl.resources.tier_catalog import SSM_PREFIX, CatalogQuery, Offering
+
+STOCK_PARAMETERS = {
+    "debian-12": "/aws/service/debian/release/12/latest/{}",
+    "debian-13": "/aws/service/debian/release/13/latest/{}",
+    "ubuntu-24.04": "/aws/service/canonical/ubuntu/server/24.04/stable/current/{}/hvm/ebs-gp3/ami-id",
+}
+"""The public parameters in which distributions publish their newest image, by Debian's name for the architecture."""
+DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "arm64": "arm64"}
+IMAGE_ID = re.compile(r"ami-[0-9a-f]+")
+PRICING_REGIONS = {"ap": "ap-south-1", "cn": "cn-northwest-1", "eu": "eu-central-1"}
+"""The Price List API has endpoints in a few regions only. By the first part of the tier's region."""
+DEFAULT_PRICING_REGION = "us-east-1"
+ON_DEMAND_LINUX = {
+    "operatingSystem": "Linux",
+    "preInstalledSw": "NA",
+    "tenancy": "Shared",
+    "capacitystatus": "Used",
+    "marketoption": "OnDemand",
+}
+SPOT_LINUX = ("Linux/UNIX", "Linux/UNIX (Amazon VPC)")
+CLOCK_SKEW_SECONDS = 300.0
+MAX_FILTER_VALUES = 100
+MAX_PRICED_FAMILIES = 8
+"""Beyond this many instance families, the region's whole price list takes fewer calls than a query per family."""
+
+
+class AwsCatalog(CatalogSource):
+    provider = "aws"
+
+    def __init__(self, cloud: Aws) -> None:
+        self._cloud = cloud
+        self.region = cloud.region
+
+    def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
+        """EC2 documents only a trailing `*`, so it gets the literal prefix of each pattern."""
+        prefixes = sorted({re.split(r"[*?\[]", pattern)[0] + "*" for pattern in query.patterns})
+        with self._calling("ec2:DescribeInstanceTypes", query.region) as ec2:
+            return [
+                _offering(item)
+                for filters in _filters("instance-type", prefixes)
+                for item in _items(ec2, "describe_instance_types", "InstanceTypes", 100, Filters=filters)
+            ]
+
+    def list_zones(self, query: CatalogQuery, types: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        zones = defaultdict(list)
+        with self._calling("ec2:DescribeInstanceTypeOfferings", query.region) as ec2:
+            for filters in _filters("instance-type", types):
+                request = {"LocationType": "availability-zone", "Filters": filters}
+                for item in _items(ec2, "describe_instance_type_offerings", "InstanceTypeOfferings", 1000, **request):
+                    zones[item["InstanceType"]].append(item["Location"])
+        return dict(zones)
+
+    def list_prices(self, query: CatalogQuery, types: Sequence[str], now: float) -> Prices:
+        return self._spot_prices(query.region, types, now) if query.spot else self._list_prices(query.region, types)
+
+    def list_subnet_zones(self, query: CatalogQuery) -> Mapping[str, str]:
+        """With a filter, unlike with `SubnetIds`, a subnet that does not exist does not fail the call."""
+        with self._calling("ec2:DescribeSubnets", query.region) as ec2:
+            return {
+                subnet["SubnetId"]: subnet["AvailabilityZone"]
+                for filters in _filters("subnet-id", query.subnets)
+                for subnet in _items(ec2, "describe_subnets", "Subnets", 1000, Filters=filters)
+            }
+
+    def resolve_image(self, query: CatalogQuery) -> str:
+        name = _parameter(query)
+        with self._calling("ssm:GetParameter", query.region, name) as ssm:
+            value: str = ssm.get_parameter(Name=name)["Parameter"]["Value"]
+            if not IMAGE_ID.fullmatch(value):  # never quote it: the parameter may hold anything
+                raise CallFailed("INVALID", "the value is not an image ID")
+            return value
+
+    def _spot_prices(self, region: str, types: Sequence[str], now: float) -> Prices:
+        """The history since a moment ago begins with the price that was in effect then."""
+        since = datetime.fromtimestamp(now - CLOCK_SKEW_SECONDS, UTC)
+        prices: dict[str, dict[str, float]] = defaultdict(dict)
+        with self._calling("ec2:DescribeSpotPriceHistory", region) as ec2:
+            for chunk in _chunks(types):
+                request = {"InstanceTypes": chunk, "ProductDescriptions": SPOT_LINUX, "StartTime": since}
+                history = _items(ec2, "describe_spot_price_history", "SpotPriceHistory", 1000, **request)
+                for change in sorted(history, key=lambda change: change["Timestamp"]):
+                    prices[change["InstanceType"]][change["AvailabilityZone"]] = float(change["SpotPrice"])
+        return dict(prices)
+
+    def _list_prices(self, region: str, types: Sequence[str]) -> Prices:
+        terms = {"regionCode": region, **ON_DEMAND_LINUX}
+        common = [{"Type": "TERM_MATCH", "Field": field, "Value": value} for field, value in terms.items()]
+        families = sorted({name.partition(".")[0] + "." for name in types})
+        queries = [[*common, {"Type": "CONTAINS", "Field": "instanceType", "Value": family}] for family in families]
+        endpoint_region = PRICING_REGIONS.get(region.partition("-")[0], DEFAULT_PRICING_REGION)
+        prices: dict[str, float] = {}
+        with self._calling("pricing:GetProducts", endpoint_region) as pricing:
+            for filters in queries if len(queries) <= MAX_PRICED_FAMILIES else [common]:
+                request = {"ServiceCode": "AmazonEC2", "FormatVersion": "aws_v1", "Filters": filters}
+                for product in _items(pricing, "get_products", "PriceList", 100, **request):
+                    for name, price in _hourly_prices(json.loads(product)):
+                        prices[name] = max(price, prices.get(name, 0.0))
+        return {name: {ANY_ZONE: price} for name, price in prices.items()}
+
+    @contextmanager
+    def _calling(self, action: str, region: str, resource: str = "") -> Iterator[Any]:
+        with naming(f"{action} {resource}".rstrip()), self._cloud.calling(action.partition(":")[0], region) as client:
+            yield client
+
+
+def _items(client: Any, operation: str, key: str, page_size: int, **request: Any) -> Iterator[Any]:
+    """The items of all pages. `page_size` is the most that the operation allows."""
+    for page in client.get_paginator(operation).paginate(**request, PaginationConfig={"PageSize": page_size}):
+        yield from page[key]
+
+
+def _chunks(values: Sequence[str]) -> Iterator[list[str]]:
+    return (list(values[start : start + MAX_FILTER_VALUES]) for start in range(0, len(values), MAX_FILTER_VALUES))
+
+
+def _filters(name: str, values: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
+    return ([{"Name": name, "Values": chunk}] for chunk in _chunks(values))
+
+
+def _offering(item: Mapping[str, Any]) -> Offering:
+    """Only NVIDIA GPUs count, because agents detect no others. Old types list i386 beside x86_64."""
+    gpus = [
+        GpuShape(model=gpu_model(gpu["Name"]).upper(), count=count)
+        for gpu in item.get("GpuInfo", {}).get("Gpus", ())
+        if gpu.get("Manufacturer") == "NVIDIA" and (count := gpu.get("Count") or gpu.get("LogicalGpuCount"))
+    ]
+    architectures = item["ProcessorInfo"]["SupportedArchitectures"]
+    return offering_of(
+        item["InstanceType"],
+        vcpus=item["VCpuInfo"]["DefaultVCpus"],
+        memory_mib=item["MemoryInfo"]["SizeInMiB"],
+        gpus=gpus,
+        architecture="x86_64" if "x86_64" in architectures else architectures[0],
+        flexible=False,
+    )
+
+
+def _hourly_prices(product: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
+    """In the list's currency, which is USD outside China."""
+    name = product["product"]["attributes"].get("instanceType")
+    for term in product["terms"].get("OnDemand", {}).values():
+        for dimension in term["priceDimensions"].values():
+            if name and dimension["unit"] == "Hrs":
+                amounts = dimension["pricePerUnit"]
+                yield name, float(amounts.get("USD") or amounts.get("CNY") or 0)
+
+
+def _parameter(query: CatalogQuery) -> str:
+    if query.image.startswith(SSM_PREFIX):
+        return query.image.removeprefix(SSM_PREFIX)
+    if query.image not in STOCK_PARAMETERS:
+        raise CallFailed("INVALID", f"aws has no stock image {query.image}: use one of {', '.join(STOCK_PARAMETERS)}")
+    return STOCK_PARAMETERS[query.image].format(DEBIAN_ARCHITECTURES[query.architecture])

@@ -1,0 +1,163 @@
+"""Asks a provider for the parts of a tier's catalog, and merges what it returned with what was known."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from rmctl.controllers.providers.machines.catalog_source import ANY_ZONE, CatalogSource, Prices
+from rmctl.controllers.providers.machines.cloud import CallFailed
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.tier_catalog import SSM_PREFIX, CatalogQuery, Offering, Part, TierCatalog, matches, usable_memory
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Lookup:
+    """The provider's responses to one query. A part is None if it was not asked for, or if it is in `problems`."""
+
+    query: CatalogQuery
+    types: Sequence[Offering] | None
+    zones: Mapping[str, Sequence[str]] | None
+    prices: Prices | None
+    subnet_zones: Mapping[str, str] | None
+    image: str | None
+    problems: Mapping[Part, str]
+
+
+def look_up(source: CatalogSource, query: CatalogQuery, previous: TierCatalog, now: float) -> Lookup:
+    """Make only the calls that the query needs. A call that fails does not keep the others from being made."""
+    previous = _same_region(previous, query)
+    problems: dict[Part, str] = {}
+
+    def ask(part: Part, needed: object, call: Callable[[], T]) -> T | None:
+        try:
+            return call() if needed else None
+        except CallFailed as failed:
+            problems[part] = str(failed)
+            return None
+
+    types = ask("types", query.patterns or query.declared, lambda: source.list_types(query))
+    known = {offering.shape.instance_type for offering in (previous.types if types is None else types)}
+    names = sorted(name for name in known if matches(name, query.patterns))
+    zones = ask("zones", names, lambda: source.list_zones(query, names))
+    prices = ask("prices", names, lambda: source.list_prices(query, names, now))
+    subnet_zones = ask("subnets", query.subnets, lambda: source.list_subnet_zones(query))
+    if subnet_zones is not None and (missing := [name for name in query.subnets if name not in subnet_zones]):
+        problems["subnets"] = f"{query.region} has no subnet {', '.join(missing)}"
+    image = _pinned(previous, query) or ask("image", query.image, lambda: source.resolve_image(query))
+    return Lookup(query, types, zones, prices, subnet_zones, image, problems)
+
+
+def merge(lookup: Lookup, previous: TierCatalog, nodes: Iterable[Node] = ()) -> TierCatalog:
+    """The new catalog. A part that failed keeps its previous value, as far as that answers the new query.
+
+    `previous` may be newer than the lookup, if another server has stored its own; its pinned image then stands.
+    `nodes` are the tier's, for the memory that they report.
+    """
+    query, previous = lookup.query, _same_region(previous, lookup.query)
+    pinned = _pinned(previous, query)
+    image = pinned or lookup.image or (previous.image if _has_same_image(previous, query) else "")
+    subnet_zones = {**previous.subnet_zones, **(lookup.subnet_zones or {})}
+    catalog = TierCatalog(subnet_zones={name: subnet_zones[name] for name in query.subnets if name in subnet_zones})
+    usable_zones = catalog.zones_of(query.subnets, query.zones)
+    listed = {item.shape.instance_type: item for item in (previous.types if lookup.types is None else lookup.types)}
+    booted = _booted_image(query, image)
+    same_boot = previous.query is not None and _booted_image(previous.query, previous.image) == booted
+    memory = {**(_remembered_memory(previous) if same_boot else {}), **_reported_memory(nodes, booted)}
+    types = tuple(
+        _with_memory(_with_market(listed[name], lookup, previous, usable_zones), memory.get(name))
+        for name in sorted(listed)
+        if name in query.declared or matches(name, query.patterns)
+    )
+    problems = {part: text for part, text in lookup.problems.items() if not (part == "image" and pinned)}
+    return TierCatalog(query=query, types=types, subnet_zones=catalog.subnet_zones, image=image, problems=problems)
+
+
+def with_reported_memory(catalog: TierCatalog, nodes: Iterable[Node]) -> TierCatalog:
+    """The catalog with the memory that the tier's nodes report, without asking the provider."""
+    if catalog.query is None:
+        return catalog
+    memory = {**_remembered_memory(catalog), **_reported_memory(nodes, _booted_image(catalog.query, catalog.image))}
+    types = tuple(_with_memory(offering, memory.get(offering.shape.instance_type)) for offering in catalog.types)
+    return TierCatalog(**{name: getattr(catalog, name) for name in TierCatalog.model_fields} | {"types": types})
+
+
+def memory_of(node: Node) -> int:
+    """The MiB of memory that the agent of a launched instance has reported, or 0."""
+    amount = node.status.capacity.get("memory")
+    return 0 if node.spec.instance is None or node.status.boot_id is None or amount is None else int(amount.total)
+
+
+def _same_region(previous: TierCatalog, query: CatalogQuery) -> TierCatalog:
+    """Nothing that is known about another provider or region carries over."""
+    old = previous.query
+    same = old is not None and (old.provider, old.region) == (query.provider, query.region)
+    return previous if same else TierCatalog()
+
+
+def _has_same_image(previous: TierCatalog, query: CatalogQuery) -> bool:
+    old = previous.query
+    return old is not None and (old.image, old.architecture) == (query.image, query.architecture)
+
+
+def _pinned(previous: TierCatalog, query: CatalogQuery) -> str:
+    """The ID to which a stock image resolved for this very `machine`, or "". A parameter is never pinned."""
+    if previous.query is None or query.image.startswith(SSM_PREFIX) or "image" in previous.problems:
+        return ""
+    return previous.image if query.image and previous.query.machine == query.machine else ""
+
+
+def _with_market(
+    offering: Offering, lookup: Lookup, previous: TierCatalog, usable_zones: frozenset[str] | None
+) -> Offering:
+    """Add the zones and the price. Of several zones' prices the highest counts, so that a budget is not exceeded."""
+    name = offering.shape.instance_type
+    if not matches(name, lookup.query.patterns):
+        return _with_shape(offering, price_per_hour=None).model_copy(update={"zones": None})
+    old, old_query = previous.offering(name), previous.query
+    zones, price = None, None
+    if lookup.zones is not None:
+        zones = tuple(sorted(lookup.zones.get(name, ())))
+    elif old is not None and old_query is not None and old_query.zones == lookup.query.zones:
+        zones = old.zones
+    if lookup.prices is not None:
+        by_zone = lookup.prices.get(name, {})
+        usable = [by_zone[zone] for zone in by_zone if usable_zones is None or zone in (ANY_ZONE, *usable_zones)]
+        price = max(usable, default=0.0) or None
+    elif old is not None and old_query is not None and old_query.spot == lookup.query.spot:
+        price = old.shape.price_per_hour
+    return _with_shape(offering, price_per_hour=price).model_copy(update={"zones": zones})
+
+
+def _booted_image(query: CatalogQuery, resolved: str) -> str | None:
+    return resolved or (None if query.machine is None else query.machine.image)
+
+
+def _remembered_memory(catalog: TierCatalog) -> dict[str, int]:
+    return {item.shape.instance_type: item.shape.memory_mib for item in catalog.types if item.memory_reported}
+
+
+def _reported_memory(nodes: Iterable[Node], image: str | None) -> dict[str, int]:
+    """By type, the least that a node with this image reports: the kernel's share depends on the image."""
+    memory: dict[str, int] = {}
+    for node in nodes:
+        instance, reported = node.spec.instance, memory_of(node)
+        if instance is not None and reported and instance.machine.image == image:
+            name = instance.shape.instance_type
+            memory[name] = min(reported, memory.get(name, reported))
+    return memory
+
+
+def _with_memory(offering: Offering, reported_mib: int | None) -> Offering:
+    """The memory of a flexible shape says nothing about its next instance."""
+    nominal = offering.nominal_memory_mib
+    is_reported = reported_mib is not None and not offering.flexible
+    memory = min(reported_mib, nominal) if reported_mib is not None and is_reported else usable_memory(nominal)
+    return _with_shape(offering, memory_mib=memory).model_copy(update={"memory_reported": is_reported})
+
+
+def _with_shape(offering: Offering, **fields: object) -> Offering:
+    return offering.model_copy(update={"shape": offering.shape.model_copy(update=fields)})

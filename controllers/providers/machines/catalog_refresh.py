@@ -1,0 +1,202 @@
+"""The background task that keeps the catalogs of elastic tiers up to date.
+
+Every server of a shared store runs it, without a lease: the calls only read, a result is merged with whatever is stored
+when it is written, and the first server to store one postpones the refresh for all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import structlog
+
+from rmctl.controllers.providers.machines.catalog_lookup import Lookup, look_up, memory_of, merge, with_reported_memory
+from rmctl.controllers.providers.machines.catalog_source import CatalogSource
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool, Tier
+from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
+from rmctl.resources.tier_catalog import TierCatalog, query_of
+from rmctl.store import catalogs, events, queue, resources
+from rmctl.store.catalogs import StoredCatalog
+from rmctl.store.db.transaction import Tx
+from rmctl.store.environment import Environment, Signal, Task
+from rmctl.store.errors import Failed
+from rmctl.store.notifications import ResourceWritten
+from rmctl.store.store import Store, notes_of
+
+log = structlog.get_logger("rmctl.machines")
+REFRESH_SECONDS = 3600.0
+FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 600.0
+MAX_JITTER = 0.01
+"""The share by which a server oversleeps at most, so that servers rarely refresh concurrently."""
+STORE_RETRY_SECONDS = 1.0
+
+
+class CatalogRefresh:
+    """Runs one task per provider, so that a provider that does not respond delays no other."""
+
+    def __init__(self, store: Store, environment: Environment, sources: Sequence[CatalogSource]) -> None:
+        self._store = store
+        self._environment = environment
+        self._sources = {source.provider: source for source in sources}
+        self._signals = {provider: environment.signal() for provider in self._sources}
+        self._tried: dict[tuple[str, str], int] = {}
+        """By pool uid and tier, the pool generation at this server's last refresh."""
+        self._reports: set[tuple[object, ...]] = set()
+        """The distinct memory reports that this server has seen. A thousand equal nodes wake the task once."""
+        self._stopping = False
+        self._tasks: list[Task] = []
+
+    def start(self) -> None:
+        if self._sources:
+            self._store.subscribe(self._committed)
+        for provider, signal in self._signals.items():
+            self._tasks.append(self._environment.spawn(f"catalog-{provider}", partial(self._run, provider, signal)))
+
+    def stop(self) -> None:
+        self._stopping = True
+        self._wake()
+        for task in self._tasks:
+            task.join(5.0)
+
+    def refresh(self, provider: str) -> float:
+        """Refresh the provider's catalogs that are due. Returns the seconds until the next one is. Raises Failed."""
+        source = self._sources[provider]
+        with self._store.read() as tx:
+            pools = [pool for pool in resources.list_all(tx, "pool") if isinstance(pool, Pool)]
+            stored = {pool.name: {row.tier: row for row in catalogs.list_current(tx, pool.name)} for pool in pools}
+        due = [self._environment.now() + REFRESH_SECONDS]
+        for pool in pools:
+            if _unneeded(pool, stored[pool.name]):
+                self._store.write(partial(_drop_unneeded, ref=pool.ref))
+            for tier in pool.spec.tiers:
+                if tier.kind == provider and not self._stopping:
+                    due += self._refresh_tier(source, pool, tier, stored[pool.name].get(tier.name))
+        return max(min(due) - self._environment.now(), 0.0)
+
+    def preview(self, pool: Pool) -> Mapping[str, TierCatalog]:
+        """Look up the catalogs that a pool would get if it were applied, and store nothing."""
+        previewed = {}
+        for tier in pool.spec.tiers:
+            source = self._sources.get(tier.kind)
+            query = None if source is None else query_of(tier, source.region)
+            if source is None or query is None:
+                continue
+            with self._store.read() as tx:
+                previous = _catalog_of(catalogs.find(tx, pool.name, tier.name))
+            if previous.query != query:
+                previewed[tier.name] = merge(look_up(source, query, previous, self._environment.now()), previous)
+        return previewed
+
+    def _run(self, provider: str, signal: Signal) -> None:
+        while not self._stopping:
+            signal.clear()
+            try:
+                seconds = self.refresh(provider) * (1 + MAX_JITTER * self._environment.random().random())
+            except Failed:
+                seconds = STORE_RETRY_SECONDS
+            if not self._stopping:
+                signal.wait(seconds)
+
+    def _refresh_tier(self, source: CatalogSource, pool: Pool, tier: Tier, stored: StoredCatalog | None) -> list[float]:
+        """Returns when the tier's catalog is due next, if it has one."""
+        query, now = query_of(tier, source.region), self._environment.now()
+        if query is None:
+            return []
+        # A restart or any change to the pool may have been made to fix the failure.
+        is_retry = stored is not None and stored.failures and self._tried.get((pool.uid, tier.name)) != pool.generation
+        if stored is None or stored.catalog.query != query or is_retry or _is_due(stored, now):
+            lookup = look_up(source, query, _catalog_of(stored), now)
+            for problem in lookup.problems.values():
+                log.warning("cannot refresh a catalog", pool=pool.name, tier=tier.name, error=problem)
+            due = self._store.write(partial(_store_lookup, ref=pool.ref, tier=tier.name, lookup=lookup))
+            self._tried[pool.uid, tier.name] = pool.generation
+            return [due]
+        if query.patterns:
+            with self._store.read() as tx:
+                nodes = _nodes(tx, pool.name, tier.name)
+            if with_reported_memory(stored.catalog, nodes).types != stored.catalog.types:
+                self._store.write(partial(_store_memory, ref=pool.ref, tier=tier.name, nodes=nodes))
+        return [stored.due_at]
+
+    def _committed(self, notes: Sequence[object]) -> None:
+        for note in notes_of(notes, ResourceWritten):
+            match note.resource:
+                case Pool() as pool if note.before is None or note.before.generation != pool.generation:
+                    self._wake()
+                case Node() as node if node.spec.instance is not None and (memory := memory_of(node)):
+                    spec, image = node.spec, node.spec.instance.machine.image
+                    if (report := (spec.pool, spec.tier, spec.instance_type, image, memory)) not in self._reports:
+                        self._reports.add(report)
+                        self._wake()
+                case _:
+                    pass
+
+    def _wake(self) -> None:
+        for signal in self._signals.values():
+            signal.set()
+
+
+def _is_due(stored: StoredCatalog, now: float) -> bool:
+    """A time too far ahead was set by a clock that has been turned back since."""
+    return not 0 < stored.due_at - now < 2 * REFRESH_SECONDS
+
+
+def _catalog_of(stored: StoredCatalog | None) -> TierCatalog:
+    return TierCatalog() if stored is None else stored.catalog
+
+
+def _store_lookup(tx: Tx, ref: Ref, tier: str, lookup: Lookup) -> float:
+    """Returns when to refresh next. A lookup for a tier that has changed meanwhile is discarded."""
+    pool = resources.find(tx, ref)
+    spec = pool.spec.tier(tier) if isinstance(pool, Pool) else None
+    if pool is None or spec is None or query_of(spec, lookup.query.region) != lookup.query:
+        return tx.now
+    stored = catalogs.find(tx, ref.name, tier)
+    previous = _catalog_of(stored)
+    catalog = merge(lookup, previous, _nodes(tx, ref.name, tier) if lookup.query.patterns else ())
+    if catalog.problems:
+        failures = 1 if stored is None or previous.query != lookup.query else stored.failures + 1
+        delay = min(FIRST_RETRY_SECONDS * 2.0 ** min(failures - 1, 30), MAX_RETRY_SECONDS)
+        refreshed_at = previous.refreshed_at
+    else:
+        failures, delay, refreshed_at = 0, REFRESH_SECONDS, tx.now
+    catalog = catalog.model_copy(update={"refreshed_at": refreshed_at})
+    _put(tx, ref, StoredCatalog(tier, catalog, tx.now + delay, failures))
+    if catalog.image not in ("", previous.image):
+        message = f"tier {tier}: {lookup.query.image} resolved to {catalog.image}"
+        events.add(tx, ref, pool.uid, Event("ImageResolved", message))
+    return tx.now + delay
+
+
+def _store_memory(tx: Tx, ref: Ref, tier: str, nodes: Sequence[Node]) -> None:
+    stored = catalogs.find(tx, ref.name, tier)
+    if stored is not None:
+        _put(tx, ref, stored._replace(catalog=with_reported_memory(stored.catalog, nodes)))
+
+
+def _put(tx: Tx, pool: Ref, stored: StoredCatalog) -> None:
+    """A new revision counts as a gain of capacity, which enqueues the pool's pending jobs in their order."""
+    spares = Ref("spare-pool", pool.name)
+    if catalogs.put(tx, pool.name, stored) and resources.contains(tx, spares):
+        queue.enqueue(tx, spares)
+    queue.enqueue(tx, pool)
+
+
+def _nodes(tx: Tx, pool: str, tier: str) -> list[Node]:
+    nodes = (node for node in resources.list_all(tx, "node") if isinstance(node, Node))
+    return [node for node in nodes if (node.spec.pool, node.spec.tier) == (pool, tier)]
+
+
+def _unneeded(pool: Pool, stored: Mapping[str, StoredCatalog]) -> list[str]:
+    """The tiers that have a catalog, but were removed or no longer ask for one."""
+    return [name for name in stored if (tier := pool.spec.tier(name)) is None or query_of(tier, "") is None]
+
+
+def _drop_unneeded(tx: Tx, ref: Ref) -> None:
+    pool = resources.find(tx, ref)
+    if isinstance(pool, Pool):
+        for tier in _unneeded(pool, {stored.tier: stored for stored in catalogs.list_current(tx, ref.name)}):
+            catalogs.drop(tx, ref.name, tier)

@@ -1,0 +1,106 @@
+"""The catalogs of elastic tiers. Superseded revisions are retained for replays of placement decisions."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from sqlalchemy import bindparam, delete, insert, select, update
+
+from rmctl.resources.canonical_json import canonical
+from rmctl.resources.tier_catalog import TierCatalog
+from rmctl.store import changes
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import catalogs as table
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import CatalogChanged
+
+RETAINED_REVISIONS = 168
+"""Per tier: a week of spot prices that change with every refresh."""
+NOT_IN_DOCUMENT = frozenset({"revision", "refreshed_at", "awaits"})
+
+_of_pool = table.c.pool == bindparam("b_pool")
+_of_tier = _of_pool & (table.c.tier == bindparam("b_tier"))
+_is_current = table.c.due_at.is_not(None)
+_current = prepared(select(table).where(_of_pool, _is_current).order_by(table.c.tier))
+_revision = prepared(select(table).where(_of_tier, table.c.revision == bindparam("b_revision")))
+_revisions = prepared(select(table.c.revision).where(_of_tier).order_by(table.c.revision))
+_insert = prepared(insert(table))
+_reschedule = prepared(
+    update(table)
+    .where(_of_tier, _is_current)
+    .values(refreshed_at=bindparam("b_refreshed_at"), due_at=bindparam("b_due_at"), failures=bindparam("b_failures"))
+)
+_trim = prepared(delete(table).where(_of_tier, table.c.revision <= bindparam("b_revision")))
+_drop_tier = prepared(delete(table).where(_of_tier))
+_drop_pool = prepared(delete(table).where(_of_pool))
+
+
+class StoredCatalog(NamedTuple):
+    tier: str
+    catalog: TierCatalog
+    due_at: float
+    """When it is refreshed next, in Unix seconds."""
+    failures: int = 0
+    """The number of consecutive refreshes that failed in some part."""
+
+
+def list_current(tx: Tx, pool: str) -> tuple[StoredCatalog, ...]:
+    """The newest catalog of each tier. The writer answers from memory."""
+
+    def read() -> tuple[StoredCatalog, ...]:
+        return tuple(
+            StoredCatalog(row.tier, _parse(row.document, row.revision, row.refreshed_at), row.due_at, row.failures)
+            for row in tx.execute(_current, {"b_pool": pool})
+        )
+
+    return tx.cached("catalogs", pool, read)
+
+
+def find(tx: Tx, pool: str, tier: str) -> StoredCatalog | None:
+    return next((stored for stored in list_current(tx, pool) if stored.tier == tier), None)
+
+
+def find_revision(tx: Tx, pool: str, tier: str, revision: int) -> TierCatalog | None:
+    row = tx.execute(_revision, {"b_pool": pool, "b_tier": tier, "b_revision": revision}).first()
+    return None if row is None else _parse(row.document, row.revision, row.refreshed_at)
+
+
+def put(tx: Tx, pool: str, new: StoredCatalog) -> bool:
+    """Store a tier's catalog. Returns whether its contents differ, which makes it a new revision."""
+    old, document = find(tx, pool, new.tier), _document(new.catalog)
+    key = {"b_pool": pool, "b_tier": new.tier}
+    state = {"refreshed_at": new.catalog.refreshed_at, "due_at": new.due_at, "failures": new.failures}
+    if old is not None and _document(old.catalog) == document:
+        tx.write(_reschedule, key | {f"b_{name}": value for name, value in state.items()})
+        return False
+    if old is not None:
+        tx.write(_reschedule, {**key, "b_refreshed_at": old.catalog.refreshed_at, "b_due_at": None, "b_failures": 0})
+    revisions = [row.revision for row in tx.execute(_revisions, key)]
+    if len(revisions) >= RETAINED_REVISIONS:
+        tx.write(_trim, {**key, "b_revision": revisions[-RETAINED_REVISIONS]})
+    # Starting from the change log's revision keeps a tier that is deleted and created again from reusing a number.
+    revision = max([changes.head(tx), *revisions]) + 1
+    tx.write(_insert, {"pool": pool, "tier": new.tier, "revision": revision, "document": document, **state})
+    tx.notify(CatalogChanged(pool))
+    return True
+
+
+def drop(tx: Tx, pool: str, tier: str | None = None) -> None:
+    """Delete every revision of one tier's catalog, or of all catalogs of the pool."""
+    if tier is None:
+        tx.write(_drop_pool, {"b_pool": pool})
+    else:
+        tx.write(_drop_tier, {"b_pool": pool, "b_tier": tier})
+
+
+def _document(catalog: TierCatalog) -> str:
+    fields = catalog.model_dump(mode="json", by_alias=True, exclude=set(NOT_IN_DOCUMENT), exclude_defaults=True)
+    return canonical(fields)
+
+
+@lru_cache(maxsize=256)
+def _parse(document: str, revision: int, refreshed_at: float | None) -> TierCatalog:
+    return TierCatalog.model_validate_json(document).model_copy(
+        update={"revision": revision, "refreshed_at": refreshed_at}
+    )

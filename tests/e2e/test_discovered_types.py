@@ -1,0 +1,87 @@
+"""A real server launches from the first tier on the page of instance types, which has no image ID, size or price."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rmctl.controllers.runtime.environment import Threads
+from tests.e2e.conftest import CREDENTIALS, SETTINGS
+from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, CatalogEc2, denied
+from tests.support.cloud_sites import served
+from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
+
+PAGE = Path(__file__).parents[2] / "docs" / "instance-types.md"
+POOL = PAGE.read_text(encoding="utf-8").partition("```yaml\n")[2].partition("```")[0]
+BUNDLE = """\
+apiVersion: rmctl/v1
+kind: bundle
+metadata: {name: %s}
+spec:
+  pool: cloud
+  jobs:
+    - jobName: app
+      command: [sleep, "1000"]
+      requirements: {requiredCapacity: %d, requiredMemoryMiB: %d, onRuntimeFailure: avoidSpare}
+"""
+SPARES = """\
+apiVersion: rmctl/v1
+kind: spare-pool
+metadata: {name: cloud}
+spec: {pool: cloud, targetCount: 0, shape: {instanceType: "%s", region: eu-central-1}}
+"""
+
+
+@pytest.fixture
+def discovering() -> Iterator[tuple[Fleet, CatalogEc2]]:
+    site = CatalogEc2(Threads())
+    with a_fleet() as fleet, served(site) as endpoint:
+        settings = SETTINGS.replace("FOLDER", str(fleet.folder)).replace("ENDPOINT", endpoint)
+        (fleet.folder / "server.toml").write_text(settings)
+        (fleet.folder / "credentials").write_text(CREDENTIALS)
+        fleet.server("--config", str(fleet.folder / "server.toml"))
+        yield fleet, site
+
+
+def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering: tuple[Fleet, CatalogEc2]) -> None:
+    fleet, site = discovering
+    manifests = f"{POOL}---\n{BUNDLE % ('web', 1, 8192)}"
+    planned = fleet.rmctl("plan", "-f", "-", stdin=manifests)
+    assert planned.code == 0, planned
+    assert f"instance types, starting with m6i.large (0.096 an hour), and image {AMI}" in planned.out
+    assert "a new m6i.xlarge in tier on-demand" in planned.out
+    unasked = fleet.rmctl("apply", "--dry-run", "-f", "-", stdin=manifests)
+    assert unasked.code == 0, unasked
+
+    assert fleet.rmctl("apply", "-f", "-", stdin=manifests).code == 0
+    (launch,) = until(lambda: site.launches)
+    assert (launch["InstanceType"], launch["ImageId"]) == ("m6i.xlarge", AMI)
+
+    site.parameters[DEBIAN] = NEWER_AMI
+    site.errors["GetProducts"] = denied("GetProducts")
+    wider = POOL.replace('"m6i.*"', '"m6i.*", "m99.*"')
+    assert fleet.rmctl("apply", "-f", "-", stdin=f"{wider}---\n{BUNDLE % ('batch', 6, 0)}").code == 0
+    launch = until(lambda: site.launches[1:])[0]
+    assert (launch["InstanceType"], launch["ImageId"]) == ("m6i.2xlarge", AMI)
+
+    described = until(lambda: fleet.rmctl("describe", "pool/cloud").out, lambda text: "AccessDenied" in text)
+    print(planned.out, planned.err, described)
+    for line in (
+        r"Refreshed +\d+\w+ ago",
+        f"Image +{AMI}",
+        "Problem +pricing:GetProducts: AccessDeniedException: .*; using the last known prices",
+        r'Problem +"m99\.\*" matches no instance type of aws in eu-central-1',
+        r"m6i\.large +2 vcpu +7577 MiB estimated +0\.096 an hour",
+    ):
+        assert re.search(line, described), described
+    assert fleet.rmctl("apply", "-f", "-", stdin=SPARES % "m6i.large").code == 0
+    for refused in ("c6i.large", "m6i.*"):
+        assert f'"{refused}" is not one of tier on-demand' in fleet.rmctl("apply", "-f", "-", stdin=SPARES % refused).err
+    fleet.rmctl("apply", "-f", "-", stdin=BUNDLE % ('huge', 600, 0)); print(fleet.rmctl("why", "huge/primary/app").out)
+    status = json.loads(fleet.rmctl("get", "pool/cloud", "-o", "json").out)["status"]
+    assert status["tiers"][0]["catalog"]["image"] == AMI
