@@ -70,7 +70,6 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
     assert (launch["InstanceType"], launch["ImageId"]) == ("m6i.2xlarge", AMI)
 
     described = until(lambda: fleet.rmctl("describe", "pool/cloud").out, lambda text: "AccessDenied" in text)
-    print(planned.out, planned.err, described)
     for line in (
         r"Refreshed +\d+\w+ ago",
         f"Image +{AMI}",
@@ -82,6 +81,5 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
     assert fleet.rmctl("apply", "-f", "-", stdin=SPARES % "m6i.large").code == 0
     for refused in ("c6i.large", "m6i.*"):
         assert f'"{refused}" is not one of tier on-demand' in fleet.rmctl("apply", "-f", "-", stdin=SPARES % refused).err
-    fleet.rmctl("apply", "-f", "-", stdin=BUNDLE % ('huge', 600, 0)); print(fleet.rmctl("why", "huge/primary/app").out)
     status = json.loads(fleet.rmctl("get", "pool/cloud", "-o", "json").out)["status"]
     assert status["tiers"][0]["catalog"]["image"] == AMI
