@@ -1,4 +1,4 @@
-"""The catalogs of elastic tiers. Superseded revisions are retained for replays of placement decisions."""
+"""The catalogs of elastic tiers, with the superseded revisions that replays of placement decisions need."""
 
 from __future__ import annotations
 

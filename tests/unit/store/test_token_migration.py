@@ -26,7 +26,8 @@ def upgrade_again(store: Store) -> None:
     with store.engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
         for column in ("projects", "parent"):
             connection.exec_driver_sql(f"ALTER TABLE credentials DROP COLUMN {column}")
-        connection.exec_driver_sql("ALTER TABLE instances DROP COLUMN cause")
+        for column in ("cause", "cpus"):
+            connection.exec_driver_sql(f"ALTER TABLE instances DROP COLUMN {column}")
         for column in ("guard", "images"):
             connection.exec_driver_sql(f"ALTER TABLE generations DROP COLUMN {column}")
         for table in ("undo_guards", "catalogs"):
