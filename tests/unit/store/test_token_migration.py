@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 from pathlib import Path
 
 import pytest
@@ -24,13 +25,10 @@ def upgrade_again(store: Store) -> None:
     migration = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(migration)
     with store.engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
-        for column in ("projects", "parent"):
-            connection.exec_driver_sql(f"ALTER TABLE credentials DROP COLUMN {column}")
-        for column in ("cause", "cpus"):
-            connection.exec_driver_sql(f"ALTER TABLE instances DROP COLUMN {column}")
-        for column in ("guard", "images"):
-            connection.exec_driver_sql(f"ALTER TABLE generations DROP COLUMN {column}")
-        for table in ("undo_guards", "catalogs"):
+        source = MIGRATION.read_text(encoding="utf-8")
+        for table, column in re.findall(r'op\.add_column\(\s*"(\w+)",\s*sa\.Column\("(\w+)"', source):
+            connection.exec_driver_sql(f"ALTER TABLE {table} DROP COLUMN {column}")
+        for table in re.findall(r'op\.create_table\(\s*"(\w+)"', source):
             connection.exec_driver_sql(f"DROP TABLE {table}")
         migration.upgrade()
 
