@@ -166,7 +166,7 @@ def test_a_tier_without_a_region_gets_its_machines_in_that_of_the_settings(cloud
     fleet, site = cloud
     bare = FLEET.replace("      region: eu-central-1\n", "").replace("      zones: [eu-central-1a]\n", "")
     assert fleet.rmctl("apply", "-f", "-", stdin=bare).code == 0
-    until(lambda: launches(site))
+    until(lambda: site.world.standing)
     assert [machine.region for machine in site.world.standing] == ["eu-central-1"]
 
 

@@ -33,6 +33,7 @@ from tests.support.cloud_models import (
     check_launch_instance,
     check_oci_model,
     check_run_instances,
+    ec2_model,
     parse_ec2_form,
     require,
 )
@@ -217,6 +218,7 @@ class Ec2(Site):
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         self._moto = moto()
+        ec2_model()  # loading it would delay the first response
         self._sent: dict[str, tuple[dict[str, Any], bytes]] = {}
         """The requests of launches, by token and then by machine."""
         self.launches: list[dict[str, Any]] = []
