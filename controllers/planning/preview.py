@@ -9,8 +9,9 @@ from rmctl.controllers.expansion import BUNDLE_LABEL, Expected, another_run
 from rmctl.controllers.kinds.bundle.status import gave_up
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
+from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import missing_pool
-from rmctl.controllers.placement_requests import Mate, policy_of, request_for
+from rmctl.controllers.placement_requests import Mate, request_for
 from rmctl.controllers.planning.bundle_change import BundleChange, read_change, release
 from rmctl.controllers.planning.change_warnings import change_warnings, keeps_running, stops_first
 from rmctl.controllers.planning.purchases import Advice, PlannedFleet
@@ -46,6 +47,8 @@ from rmctl.resources.records.local_times import listed, near
 from rmctl.store.db.transaction import Tx
 
 SHOWN_TIMES = 3
+PLANNED = "planned"
+"""The identity of an instance that is never launched."""
 
 
 @dataclass(frozen=True)
@@ -111,8 +114,9 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         ]
     siblings = tuple(Sibling(mate.ref, mate) for mate in mates)
     request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
-    policy = policy_of(pool.spec, reader.scheduling(), archived=pool.deleting, supply=Supply.of(reader, pool.name))
-    done = plan(request, view, policy)
+    provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
+    policy = provisioner.policy
+    request, done, *_ = provisioner.assign(request, view, PLANNED, full=True)
     told = trace_of(done, request, view, policy)
     help_ = would_fit(request, view, policy) if told.outcome == "unschedulable" else ()
     command = next((suggestion.command for suggestion in help_ if suggestion.command), None)
@@ -176,9 +180,10 @@ def _placed(
     if not isinstance(pool, Pool):
         return Preview(name, None, None, missing_pool(made.spec.pool, "bundle"))
     others = [Mate(Ref("job", o.key.wire, bundle.project), o.spec) for o in change.expected if o.key != made.key]
-    policy = policy_of(pool.spec, reader.scheduling(), archived=pool.deleting, supply=planned.supply(pool.name, reader))
     job = change.jobs.get(made.key.wire)
     changed = change.restarts(made)
+    provisioner = _provisioner(pool, None if changed else job, planned, reader)
+    policy = provisioner.policy
     own = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
     if job is not None and changed:
         release(reader, job, view)
@@ -197,22 +202,18 @@ def _placed(
         return Preview(
             name, None, None, "is given up until it is restarted or its bundle changes", "dropped", tree=told
         )
-    if own and not changed:
-        current = min(own.values())
-        node = view.node(current)
-        if job is not None and change.restarts_in_place(job):
-            said = "the addresses that it uses would change"
-            return Preview(name, current, node.tier if node else None, said, "restarts", tree=told)
-        files = () if job is None else changed_files(job.spec, made.spec)
-        said = f"would reload ({made.spec.reload_signal}): {', '.join(files)}" if files else f"runs on {current}"
-        return Preview(name, current, node.tier if node else None, said, "runs", tree=told, reloads=files)
+    if job is not None and own and not changed:
+        return replace(_unchanged(job, made, change, view, min(own.values())), tree=told)
     other_image = bool(own and changed and job and made.spec.image and job.spec.image != made.spec.image)
     home = job.status.node if job is not None and is_serving(job) else None
     overlaps = home is not None and made.spec.migration_strategy == "overlap" and not made.spec.runs_to_completion
-    done = _plan_elsewhere(request, view, policy, home) if overlaps and home and not made.spec.co_locate_with else None
-    warnings = (stops_first(made.spec),) if overlaps and done is None else ()
-    done = done or _plan_preferring(request, view, policy, min(own.values()) if other_image else None)
-    found = planned.buy(pool, done.answer, request, reader) if isinstance(done.answer, Provision) else done.answer
+    may_overlap = overlaps and not made.spec.co_locate_with
+    assignment = _assign_elsewhere(request, view, provisioner, home) if may_overlap and home else None
+    warnings = (stops_first(made.spec),) if overlaps and assignment is None else ()
+    preferred = min(own.values()) if other_image else None
+    _, done, found, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
+    if found is not None and machine is not None:
+        found = found._replace(node=planned.add(pool, machine, reader).name)
     match found:
         case Placed(node=chosen, tier=tier, devices=atoms, inside=inside):
             view.put_claim(claim_for(request, chosen, f"preview/{made.key.wire}", atoms, inside))
@@ -245,15 +246,36 @@ def _placed(
             )
 
 
-def _plan_elsewhere(request: Request, view: FleetView, policy: PoolPolicy, home: str) -> Plan | None:
-    """The plan for an instance that overlaps with the old one; None if no other node fits."""
-    done = plan(replace(request, excluded={**request.excluded, home: "it runs the old instance"}), view, policy)
-    return done if isinstance(done.answer, Placed | Provision) else None
+def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: SnapshotReader) -> Provisioner:
+    """`job` is None for a new or changed job, which has no history."""
+    provisioner = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader))
+    return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)
 
 
-def _plan_preferring(request: Request, view: FleetView, policy: PoolPolicy, node: str | None) -> Plan:
-    there = None if node is None else plan(replace(request, pin=request.pin or node), view, policy)
-    return there if there is not None and there.placed else plan(request, view, policy)
+def _unchanged(job: Job, made: Expected, change: BundleChange, view: FleetView, current: str) -> Preview:
+    """A job that stays on its `current` node."""
+    name, node = made.key.people, view.node(current)
+    tier = node.tier if node else None
+    if change.restarts_in_place(job):
+        return Preview(name, current, tier, "the addresses that it uses would change", "restarts")
+    files = changed_files(job.spec, made.spec)
+    said = f"would reload ({made.spec.reload_signal}): {', '.join(files)}" if files else f"runs on {current}"
+    return Preview(name, current, tier, said, "runs", reloads=files)
+
+
+def _assign_elsewhere(request: Request, view: FleetView, provisioner: Provisioner, home: str) -> Assignment | None:
+    """For an instance that overlaps with the old one; None if no other node fits."""
+    elsewhere = replace(request, excluded={**request.excluded, home: "it runs the old instance"})
+    assignment = provisioner.assign(elsewhere, view, PLANNED, full=True)
+    return None if assignment.placed is None else assignment
+
+
+def _assign_preferring(request: Request, view: FleetView, provisioner: Provisioner, node: str | None) -> Assignment:
+    if node is not None:
+        there = provisioner.assign(replace(request, pin=request.pin or node), view, PLANNED, full=True)
+        if there.placed is not None:
+            return there
+    return provisioner.assign(request, view, PLANNED, full=True)
 
 
 def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_new: bool) -> Advice:

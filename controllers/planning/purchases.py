@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from rmctl.controllers.kinds.job.machine_order import new_machine
 from rmctl.controllers.runtime.fleet import node_of
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.supply import Supply
-from rmctl.placement import FleetView, NodeView, Placed, Provision, Request
-from rmctl.placement.claims import granted_devices
+from rmctl.placement import FleetView, NodeView
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.records.machine import NewMachine
@@ -53,11 +51,6 @@ class PlannedFleet:
     """Of the pools that would buy machines."""
     advice: tuple[int, object, Advice] | None = None
     """The advice for the last unschedulable job, after the revision of `view` and the request that it holds for."""
-
-    def buy(self, pool: Pool, answer: Provision, request: Request, reader: SnapshotReader) -> Placed:
-        """Add the machine that the placer asks for. Returns the place of the job on it."""
-        node = self.add(pool, new_machine(pool, answer, Supply.of(reader, pool.name), "planned"), reader)
-        return Placed(node.name, answer.tier, answer.violated, granted_devices(request, node, binpack=True))
 
     def add(self, pool: Pool, machine: NewMachine, reader: SnapshotReader) -> NodeView:
         """Add a machine under a new name. Returns its node."""

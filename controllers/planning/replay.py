@@ -8,6 +8,7 @@ from typing import Any
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
+from rmctl.controllers.machine_orders import with_closed_tiers
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import changes
 from rmctl.controllers.runtime.fleet import Fleet, board_of, claim_of, service_of, spare_of
@@ -17,7 +18,7 @@ from rmctl.placement.explain.trace import Summary, summary
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Launch, Refusal
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import Needs, NodeServiceSpec
 from rmctl.resources.kinds.pool import PoolSpec
@@ -79,13 +80,15 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     )
     known = inputs["status"]
     refusals = tuple(map(Refusal.model_validate, known.get("refusals", ())))
-    status = job.status.model_copy(update={**known, "refusals": refusals})
+    launches = tuple(map(Launch.model_validate, known.get("launches", ())))
+    status = job.status.model_copy(update={**known, "refusals": refusals, "launches": launches})
     request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
     sold_out = tuple(SoldOut(**one) for one in inputs.get("soldOut", ()))
     supply = Supply(sold_out=sold_out, spent=inputs.get("spent", 0.0))
     policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
+    policy = with_closed_tiers(policy, inputs.get("closedTiers", {}))
     again = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
     changed = "" if again == decided else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
     if changed:

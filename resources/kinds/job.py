@@ -192,6 +192,23 @@ class Refusal(Frozen):
     """Whether the node could not pull the image."""
     unshared: bool = False
     """Whether the container mounts a host directory that the agent does not share."""
+    machine_image: str = ""
+    """Set if the node was a new cloud instance: a digest of its image and launch settings. No instance with the same
+    digest is launched for the job."""
+    repeated: bool = False
+    """Whether the node had refused the job before."""
+
+
+class Launch(Frozen):
+    """A cloud instance that was launched for a job."""
+
+    node: str
+    """The name of its node."""
+    used_up_at: Instant | None = None
+    """When the job needed another node because it had failed on this one, or, with `singleUse`, had finished there.
+    For an hour from then, the instance counts against `limits.machinesPerJobPerHour`."""
+    lost: bool = False
+    """Whether the node was lost under the job. It no longer counts once the instance is known to have ended."""
 
 
 class TakenFrom(Frozen):
@@ -485,7 +502,9 @@ class JobStatus(Status):
     refusals: tuple[Refusal, ...] = ()
     """The nodes that could not start the job, oldest first. Each is avoided for an hour."""
     machines_at: tuple[Instant, ...] = ()
-    """When instances were launched for this job within the last hour."""
+    """The `usedUpAt` times of `launches`."""
+    launches: tuple[Launch, ...] = ()
+    """The instances that the job has used up within the last hour, and the latest one that was launched for it."""
     planned_at: Instant | None = None
     """When a scheduling attempt last found no node."""
     image_digest: str | None = None

@@ -6,8 +6,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController, SparePoolView
-from rmctl.controllers.kinds.spare_pool.orders import Market
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen
+from rmctl.controllers.machine_orders import Provisioner
+from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
@@ -66,9 +67,10 @@ class SpareStage:
                 if node.spec.spare is not None
             ],
             images=self.images,
-            market=Market(
-                self._pool(), self.clouds, len(self.machines), Supply({}, self.sold_out, 0.1 * len(self.machines))
+            provisioner=Provisioner(
+                self._pool(), Scheduling(clouds=self.clouds), Supply({}, self.sold_out, 0.1 * len(self.machines))
             ),
+            tier_nodes=len(self.machines),
         )
         resource = self.resource
         decision = SparePoolController().decide(resource, view, Facts(now=self.now))

@@ -7,13 +7,14 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.launch_limits import image_refusals
+from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate
-from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, claim_for, place
-from rmctl.placement.explain.explanation import sentence, would_fit
+from rmctl.controllers.runtime.fleet import node_of
+from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
+from rmctl.placement.explain.explanation import no_machines, sentence, would_fit
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 
 BEING_DRAINED = "its jobs move away"
@@ -34,9 +35,9 @@ class Plans:
     """The data for the plans. `mates` has the other jobs of each bundle, by (project, bundle)."""
 
     fleet: FleetView = field(default_factory=FleetView)
-    pools: Mapping[str, Pool] = field(default_factory=dict)
+    provisioners: Mapping[str, Provisioner] = field(default_factory=dict)
+    """By pool."""
     mates: Mapping[tuple[str, str], Sequence[Mate]] = field(default_factory=dict)
-    scheduling: Scheduling = PLAIN
 
 
 def find_places(
@@ -50,12 +51,14 @@ def find_places(
     drained = [node for name in nodes if (node := plans.fleet.node(name)) is not None]
     leaving = [claim.allocation for node in drained for claim in node.claims.values() if claim.owner in owners]
     with plans.fleet.without(leaving) as fleet:
-        search = _Search(plans, fleet, dict.fromkeys(nodes, BEING_DRAINED), now)
+        search = _Search(plans, fleet, dict(plans.provisioners), dict.fromkeys(nodes, BEING_DRAINED), now)
         try:
             return {job.ref: search.find(job, known.get(job.ref, "")) for job in jobs}
         finally:
             for allocation in search.planned:
                 fleet.drop_claim(allocation)
+            for name in search.launched:
+                fleet.remove_node(name)
 
 
 @dataclass
@@ -64,39 +67,43 @@ class _Search:
 
     plans: Plans
     fleet: FleetView
+    provisioners: dict[str, Provisioner]
     excluded: Mapping[str, str]
     now: float
     planned: list[str] = field(default_factory=list)
+    launched: dict[str, str] = field(default_factory=dict)
+    """The nodes that were added for new instances, each with its description."""
     helped: int = 0
 
     def find(self, job: Job, known: str) -> Place:
-        pool = self.plans.pools.get(job.spec.pool)
-        if pool is None:
+        provisioner = self.provisioners.get(job.spec.pool)
+        if provisioner is None:
             return Place(None, missing_pool(job.spec.pool, "bundle"))
-        policy = placement_requests.policy_of(pool.spec, self.plans.scheduling, archived=pool.deleting)
-        request = self._request(job)
-        result = place(request, self.fleet, policy)
-        if isinstance(result.answer, Placed):
-            allocation = f"drain/{job.uid}"
-            self.fleet.put_claim(
-                claim_for(request, result.answer.node, allocation, result.answer.devices, result.answer.inside)
-            )
+        limited, allocation = provisioner.for_job(job, job.status, self.now), f"drain/{job.uid}"
+        request, result, placed, machine = limited.assign(self._request(job), self.fleet, allocation)
+        if machine is not None:
+            self.launched[machine.node] = sentence(result)
+            self.fleet.put_node(node_of(machine))
+            self.provisioners[job.spec.pool] = provisioner.after(machine)
+        if placed is not None:
             self.planned.append(allocation)
-            return Place(result.answer.node)
-        reason = sentence(result)
-        if isinstance(result.answer, Provision):
-            return Place(reason)
+            self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
+            return Place(self.launched.get(placed.node, placed.node))
+        reason = sentence(result) + no_machines(request, self.fleet, limited.policy)
         if known.startswith(reason):
             return Place(None, known)
         if self.helped == MOST_HELPED:
             return Place(None, reason)
         self.helped += 1
-        return Place(None, reason + _help(request, self.fleet, policy))
+        return Place(None, reason + _help(request, self.fleet, limited.policy))
 
     def _request(self, job: Job) -> Request:
         mates = [mate for mate in self.plans.mates.get((job.project, job.spec.bundle), ()) if mate.ref != job.ref]
+        refused = {
+            refusal.node: f"refused the start: {refusal.reason}" for refusal in image_refusals(job.status, self.now)
+        }
         request = placement_requests.request_for(
-            job.ref, job.spec, mates, self.fleet, ever_ran=True, excluded=self.excluded, now=self.now
+            job.ref, job.spec, mates, self.fleet, ever_ran=True, excluded={**refused, **self.excluded}, now=self.now
         )
         return replace(request, spare="any")
 

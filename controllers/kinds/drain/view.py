@@ -9,8 +9,10 @@ from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
+from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.supply import Supply
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
@@ -131,9 +133,12 @@ def read_plans(jobs: Iterable[Job], reader: Reader) -> Plans:
     bundles = {(job.project, job.spec.bundle) for job in listed}
     return Plans(
         fleet=reader.fleet(),
-        pools={name: pool for name, pool in pools.items() if isinstance(pool, Pool)},
+        provisioners={
+            name: Provisioner(pool, reader.scheduling(), Supply.of(reader, name))
+            for name, pool in pools.items()
+            if isinstance(pool, Pool)
+        },
         mates={(project, bundle): _mates(project, bundle, reader) for project, bundle in sorted(bundles)},
-        scheduling=reader.scheduling(),
     )
 
 

@@ -5,15 +5,13 @@ A job gets its place by the devices that the machine type declares. It is starte
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.view import placement_request
-from rmctl.placement import FleetView
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import refusal
 from rmctl.resources.conditions import condition
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
@@ -25,23 +23,23 @@ def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> D
     return builder.report(ready, placed_on=node, cite=cite)
 
 
-def nodes(fleet: FleetView, pool: str) -> Iterator[str]:
-    """The nodes of a pool that have not reported their devices yet."""
-    return (node.name for node in fleet.pool(pool) if node.board is not None and are_planned(node.board.ids))
+def have_been_reported(builder: DecisionBuilder, claim: Allocation) -> bool:
+    """Whether the claim is on planned devices that its node has replaced with real ones."""
+    node = builder.view.fleet.node(claim.node)
+    if node is None or not are_planned(booking.device for booking in claim.devices):
+        return False
+    return node.board is None or not are_planned(node.board.ids)
 
 
 def claim_real_ones(builder: DecisionBuilder) -> DecisionBuilder:
     """Place the job again once the machine has reported its devices: mostly there, elsewhere if they are too few."""
-    wanted = builder.wanted
-    claim = next((claim for claim in builder.view.allocations if claim.instance == wanted), None)
-    if claim is None or not isinstance(builder.states[wanted], NotStarted):
+    claim = builder.wanted_claim
+    if claim is None or not isinstance(builder.wanted_state, NotStarted) or not have_been_reported(builder, claim):
         return builder
     node, pool = builder.view.fleet.node(claim.node), builder.view.pool
-    if not are_planned(booking.device for booking in claim.devices) or node is None or pool is None:
+    if node is None or pool is None:
         return builder
-    if node.board is not None and are_planned(node.board.ids):
-        return builder
-    policy = builder.view.policy(pool)
+    policy = builder.view.provisioner(pool).policy
     tier = next((tier for tier in policy.tiers if tier.name == node.tier), None)
     with builder.view.fleet.without([claim.id]) as fleet:
         request = placement_request(builder.job, builder.status, builder.view, fleet, now=builder.now)

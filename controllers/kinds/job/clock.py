@@ -126,6 +126,7 @@ def _requested(builder: DecisionBuilder) -> DecisionBuilder:
     builder = _changed(_closed(builder, "stopped", BY_PERSON), restarted_at=spec.restarted_at)
     if not spec.active or spec.restarted_at is None:
         return builder
+    builder = builder.with_status(refusals=(), launches=(), machines_at=())
     return _opened(builder, Run(time=int(spec.restarted_at), requested=True))
 
 

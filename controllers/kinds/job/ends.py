@@ -21,7 +21,8 @@ BY_SERVER: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclaimed"
 def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:
     """Recover from the end of the wanted instance, whose `state` is one of `ENDED`."""
     if isinstance(state, StartRefused):
-        return _applied(builder, recovery.after_refusal(builder.job, builder.status, state.record, builder.now))
+        image = builder.view.image_of_new_instance(claim.node, builder.now)
+        return _applied(builder, recovery.after_refusal(builder.job, builder.status, state.record, builder.now, image))
     end = _observed_end(builder, claim.node, state)
     if isinstance(state, Exited):
         builder = builder.with_status(ever_ran=True)

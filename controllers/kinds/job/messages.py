@@ -28,6 +28,9 @@ REMEDIES = {
     "NotShared": "Correct that on one of them",
 }
 """What to do about the refusals of all nodes, by their cause."""
+NEW_INSTANCE_REMEDY = (
+    "No more instances with that machine image are launched for it. Fix the job or the tier's `machine`"
+)
 
 
 def waiting_for_start(job: Job, status: JobStatus) -> str:
@@ -55,7 +58,7 @@ def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
     for refusal in refusals:
         nodes.setdefault(refusal.reason, []).append(refusal.node)
     problems = "; ".join(f"{reason} on {', '.join(names)}" for reason, names in nodes.items())
-    remedy = REMEDIES[cause_of(refusals)]
+    remedy = NEW_INSTANCE_REMEDY if any(refusal.machine_image for refusal in refusals) else REMEDIES[cause_of(refusals)]
     return f"{problems}. {remedy}; `rmctl restart {display_name(job)}` tries again at once"
 
 

@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.kinds.job import ends, machine_order, move_group, move_steps, move_target, permits
+from rmctl.controllers.kinds.job import awaited_devices, ends, instances, launches, move_group, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
-from rmctl.controllers.kinds.job.instances import ENDED, Running
-from rmctl.controllers.kinds.job.move_target import MoveTarget
-from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.decision import TakeSlot
+from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, may_have_started
+from rmctl.controllers.kinds.job.placement import claim_for, gpu_index, placement_event, reservation_of
+from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.machine_orders import Assignment, Provisioner
+from rmctl.controllers.messages import counted, missing_pool
+from rmctl.controllers.runtime.decision import Release, Reserve, TakeSlot
+from rmctl.placement import FleetView, plan
+from rmctl.placement.explain.explanation import no_machines, sentence
+from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import shown_peers
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.names import Ref
+from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
+
+LEAVES = "the job moves away from it"
+"""Why the placer leaves out the node of a moving job."""
 
 
 def take_up(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
@@ -33,9 +44,6 @@ def begin_replacement(builder: DecisionBuilder) -> DecisionBuilder | None:
     assert claim is not None
     if builder.facts.conflicts:
         return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
-    target = move_target.find(builder, None, claim.node)
-    if isinstance(target, str):
-        return None
     move = Move(
         migration="",
         number=status.moves_made + 1,
@@ -46,7 +54,8 @@ def begin_replacement(builder: DecisionBuilder) -> DecisionBuilder | None:
         fingerprint=run_fingerprint(builder.job.spec),
     )
     peers = shown_peers(builder.job.spec.peers) | status.peers  # a later change of a new reference must be noticed
-    return _prepare(builder.with_status(move=move, moves_made=move.number, peers=peers), target)
+    preparing = _claim_target(builder.with_status(move=move, moves_made=move.number, peers=peers))
+    return None if isinstance(preparing, str) else preparing
 
 
 def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
@@ -62,7 +71,7 @@ def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
 
 def find_place(builder: DecisionBuilder) -> DecisionBuilder:
     """Claim a target, unless the job could not use it for an unknown time."""
-    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
+    move = move_steps.current_move(builder)
     unwanted = move_steps.why_unwanted(builder)
     if unwanted:
         return move_steps.end(builder, "aborted", unwanted)
@@ -77,9 +86,9 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_without_target(builder, answer)
     if move.phase == "pending":
         builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
-    target = move_target.find(builder, migration, state.row.node)
+    target = _claim_target(builder)
     if not isinstance(target, str):
-        return _prepare(builder, target)
+        return target
     if move_steps.is_late(move_steps.current_move(builder), builder.now):
         return move_steps.end(builder, "aborted", f"no place: {target}")
     return move_steps.with_fields(builder, reason=f"waits for a place: {target}")
@@ -102,7 +111,7 @@ def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuil
         builder = move_steps.end(builder, "aborted", "it was running to completion, and is evicted instead")
         evicted = permits.override(builder, "eviction")
         evicted = ends.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
-        return evicted.with_status(excluded_node=move.source_node, excluded_reason=move_target.LEAVES)
+        return evicted.with_status(excluded_node=move.source_node, excluded_reason=LEAVES)
     coming = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == answer.job.ref)
     if answer.reason == "LastReady" and not coming and move_steps.has_waited_for_place(builder):
         return move_steps.end(builder, "aborted", reason)
@@ -110,28 +119,103 @@ def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuil
     return move_steps.with_fields(permits.wait(builder, "move", answer), reason=f"is waiting: {reason}")
 
 
-def _prepare(builder: DecisionBuilder, target: MoveTarget) -> DecisionBuilder:
-    builder = builder.adding(claims=(target.claim,), events=(target.event,))
-    if target.machine is not None:
-        builder = machine_order.ordering(builder, target.machine)
-    placed = move_steps.with_fields(
-        builder.with_status(issued=target.instance.attempt),
-        target=str(target.instance),
-        target_node=target.node,
-        gpu_index=target.gpu_index,
-        reservation=target.reservation,
+def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
+    """Schedule the new instance like a pending job, on any node but the source. A string says why there is none."""
+    job, view, move = builder.job, builder.view, move_steps.current_move(builder)
+    if view.pool is None:
+        return missing_pool(job.spec.pool, "bundle")
+    if builder.facts.conflicts:
+        return "other jobs took the capacity while this one was planned"
+    if stays := move_group.why_it_stays(builder, move.source_node):
+        return stays
+    provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
+    with view.fleet.without(_claims_left_behind(builder)) as fleet:
+        assignment = _assign(builder, provisioner, fleet)
+    if isinstance(assignment, str):
+        return assignment
+    answer = assignment.placed
+    assert answer is not None
+    instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
+    builder = launches.record(builder, assignment).adding(
+        claims=(Reserve(claim_for(builder, answer, str(instance)), assignment.request.labels),),
+        events=(placement_event(answer, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
+    )
+    builder = move_steps.with_fields(
+        builder.with_status(issued=instance.attempt),
+        target=str(instance),
+        target_node=answer.node,
+        gpu_index=gpu_index(answer),
+        reservation=reservation_of(answer),
         reason="",
     )
-    return move_steps.enter(placed, "preparing")
+    node, tier = view.fleet.node(answer.node), view.pool.spec.tier(answer.tier)
+    boot_seconds = tier.provision_timeout_seconds if tier is not None and (node is None or not node.booted) else 0.0
+    return move_steps.enter(builder, "preparing", extra_seconds=boot_seconds)
 
 
-def should_give_up_target(builder: DecisionBuilder) -> bool:
-    """Whether a move that has not had its turn should release its target and start over."""
+def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
+    """Co-located jobs are planned as if all of them had left the source, and any target that has failed."""
+    job, view = builder.job, builder.view
+    group = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in move_group.peers(builder))}
+    names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
+    nodes = map(view.fleet.node, (move_steps.current_move(builder).source_node, *sorted(names)))
+    left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in group]
+    return list(
+        dict.fromkeys((*left, *(claim.allocation_id for claim in builder.claims if isinstance(claim, Release))))
+    )
+
+
+def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView) -> Assignment | str:
+    source, migration = move_steps.current_move(builder).source_node, move_steps.migration_of(builder)
+    excluded = {**builder.facts.excluded, source: LEAVES}
+    request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
+    if request.pin is not None:
+        return f"is bound to {request.pin}"
+    if migration is not None:
+        overrides = request.override_reservation or migration.spec.override_reservation
+        request = replace(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
+    identity, seed = launches.identity(builder, builder.status.next_attempt), builder.facts.seed
+    assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
+    if assignment.placed is None and request.pin is not None and is_drained(builder, source):
+        request = replace(request, pin=None)  # leaving the node matters more than the destination
+        assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
+    if assignment.placed is not None:
+        return assignment
+    rejections = () if request.pin is None else plan(request, fleet, provisioner.policy).rejections
+    pinned = next((f"{refused.node} {refused.text}" for refused in rejections if refused.node == request.pin), "")
+    return pinned or sentence(assignment.plan) + no_machines(request, fleet, provisioner.policy)
+
+
+def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
+    """Let a move that has not had its turn start over. It then finds its next target in the same reconcile.
+
+    That is also how it exchanges the planned devices of a new instance for the real ones.
+    """
     move = move_steps.current_move(builder)
-    if move.phase != "preparing" or move.is_replacement or move_group.have_left(builder, move):
-        return False
+    if move.phase != "preparing":
+        return builder
+    claim = next((claim for claim in builder.view.allocations if claim.instance == move.target), None)
+    state = builder.states.get(move.target or "")
+    if claim is not None and not may_have_started(state):
+        problem = _launch_problem(builder, claim.node)
+        if problem or awaited_devices.have_been_reported(builder, claim):
+            return move_steps.start_over(builder).adding(
+                claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
+                events=(Event("JobUpdated", f"does not move to {claim.node}: {problem}", "Warning"),) * bool(problem),
+            )
+    if move.is_replacement or move_group.have_left(builder, move):
+        return builder
     answer = permits.ask(builder, request_of(builder))
-    return is_drained(builder, move.target_node or "") or (isinstance(answer, Wait) and _may_last(answer))
+    unusable = is_drained(builder, move.target_node or "") or (isinstance(answer, Wait) and _may_last(answer))
+    return move_steps.start_over(builder) if unusable else builder
+
+
+def _launch_problem(builder: DecisionBuilder, name: str) -> str:
+    """Why an instance that the job is waiting for will not take it, or ""."""
+    node = builder.view.nodes.get(name)
+    if node is None:
+        return "the node no longer exists"
+    return node.failed_machine or ("" if node.terminating_since is None else "its instance is being terminated")
 
 
 def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:

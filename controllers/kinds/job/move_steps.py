@@ -65,9 +65,9 @@ def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
     return _wake_migration(changed)
 
 
-def enter(builder: DecisionBuilder, phase: MovePhase) -> DecisionBuilder:
-    """Begin a phase, and wake the migration, which copies it."""
-    steps = (*current_move(builder).steps, step_now(builder, phase))
+def enter(builder: DecisionBuilder, phase: MovePhase, *, extra_seconds: float = 0.0) -> DecisionBuilder:
+    """Begin a phase, and wake the migration, which copies it. `extra_seconds` extend the phase's time limit."""
+    steps = (*current_move(builder).steps, step_now(builder, phase, extra_seconds))
     return _wake_migration(with_fields(builder, steps=steps))
 
 
@@ -113,9 +113,10 @@ def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
             return f"was not moved{to} by {by}{asked}{why}"
 
 
-def step_now(builder: DecisionBuilder, phase: MovePhase) -> MoveStep:
+def step_now(builder: DecisionBuilder, phase: MovePhase, extra_seconds: float = 0.0) -> MoveStep:
     seconds = _seconds(builder, phase)
-    return MoveStep(name=phase, started_at=builder.now, deadline=None if seconds is None else builder.now + seconds)
+    deadline = None if seconds is None else builder.now + seconds + extra_seconds
+    return MoveStep(name=phase, started_at=builder.now, deadline=deadline)
 
 
 def _seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None:

@@ -23,12 +23,21 @@ from rmctl.controllers.kinds.job.instances import (
     StartRefused,
     StartSent,
 )
-from rmctl.controllers.kinds.job.recovery import FAILURE, RULES, last_exit_of, rejection_event, updated, with_new_run
+from rmctl.controllers.kinds.job.recovery import (
+    FAILURE,
+    RULES,
+    last_exit_of,
+    rejection_event,
+    updated,
+    with_new_run,
+    with_refusal,
+)
 from rmctl.controllers.move_rules import Seen, TargetState
 from rmctl.controllers.runtime.decision import FreeSlot
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import FailedReplacement, Move, MovePhase
-from rmctl.resources.records.effect import CANCELLED, Effect
+from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
+from rmctl.resources.records.machine import are_planned
 
 TRY_AGAIN_SECONDS = 5.0
 """How often a move that has not had its turn checks for a target, and on the one that it has."""
@@ -51,8 +60,7 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
         builder = move_start.take_up(builder, migration)
     if under_way(builder) is not None:  # after that the next one may begin
         builder = move_start.refuse_others(builder)
-    if move_start.should_give_up_target(builder):
-        builder = move_steps.start_over(builder)
+    builder = move_start.give_up_unusable_target(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
         builder = move_start.find_place(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
@@ -187,10 +195,20 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -
     refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
     if isinstance(target, StartRefused) and refused:
         builder = builder.adding(events=(rejection_event(target.record),))
+    image = builder.view.image_of_new_instance(move.target_node or "", builder.now)
+    rejected = next((record for record in _starts_of_target(builder, move) if record.state == "rejected"), None)
+    if image and rejected is not None and not move.is_replacement:
+        builder = replace(builder, status=with_refusal(builder.status, rejected, builder.now, image))
     crashed = isinstance(target, Exited) and RULES[last_exit_of(target.row).cause] is FAILURE
     if move.is_replacement and phase == "aborted" and (refused or crashed or seen.late):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
     return move_steps.end(builder, phase, reason)
+
+
+def _starts_of_target(builder: DecisionBuilder, move: Move) -> list[EffectRecord]:
+    target = None if move.target is None else instances.read(move.target)
+    keys = () if target is None else (target.start_key, target.prepare_key, target.begin_key)
+    return [builder.view.effects[key] for key in keys if key in builder.view.effects]
 
 
 def _how_it_ended(target: InstanceState | None) -> str:
@@ -211,10 +229,23 @@ def _seen(builder: DecisionBuilder, move: Move) -> Seen:
         source_over=source is None or isinstance(source, ENDED),
         target=_target_state(builder, move),
         paused=pause is not None and pause.state == "applied",
-        booting=bool(builder.view.node(move.target_node or "").machine) or bool(builder.machines),
+        booting=_is_booting(builder, move),
         late=move_steps.is_late(move, builder.now),
         abort=_refusal(builder, move) or ("" if follows else _why_not(builder, move)),
     )
+
+
+def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
+    """A target that this reconcile has chosen is in the fleet view, unless it is new, but not yet in `view.nodes`."""
+    name = move.target_node or ""
+    node = builder.view.fleet.node(name)
+    awaited = bool(builder.machines or builder.view.node(name).machine) or (node is not None and not node.booted)
+    return awaited or are_planned(_target_devices(builder, move))
+
+
+def _target_devices(builder: DecisionBuilder, move: Move) -> tuple[str, ...]:
+    claims = (claim for claim in (*builder.view.allocations, *builder.reserved) if claim.id == move.target)
+    return next((tuple(booking.device for booking in claim.devices) for claim in claims), ())
 
 
 def _why_not(builder: DecisionBuilder, move: Move) -> str:
@@ -288,9 +319,8 @@ def _effects(builder: DecisionBuilder, move: Move, wanted: frozenset[move_rules.
     job = builder.job
     if move.target is not None and move.target_node is not None:
         target = instances.read(move.target)
-        if wanted & {"prepare", "start"}:
-            claims = (*builder.view.allocations, *builder.reserved)
-            devices = next((tuple(d.device for d in c.devices) for c in claims if c.id == move.target), ())
+        devices = _target_devices(builder, move)
+        if wanted & {"prepare", "start"} and not are_planned(devices):
             start = effects.start(
                 job,
                 target,

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.instance_description import GPU
-from rmctl.controllers.kinds.job import (
-    group,
-    instances,
-    machine_order,
-    messages,
-    running,
-)
+from rmctl.controllers.kinds.job import group, instances, launches, messages, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.messages import display_name
-from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, recent_refusals
+from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.resting import refused_by_node, rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
 from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.launch_limits import hourly_limit
+from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.runtime.decision import Reserve
 from rmctl.placement import (
@@ -37,7 +34,6 @@ from rmctl.placement import (
 )
 from rmctl.placement.explain.explanation import after_lost_races, drawn, no_machines, own_ports, own_reservations
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
-from rmctl.placement.result import NO_CAPACITY
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
@@ -60,6 +56,16 @@ PASSING = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Filters that may keep a node later, without a change of the job."""
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for the first plan of its primary if nothing wakes it."""
+
+
+class _Failure(NamedTuple):
+    """Why a job is unschedulable. `code` is for the event, and `reason` for the condition."""
+
+    code: str
+    reason: str
+    problem: str
+    stuck: bool = False
+    """Neither time nor other jobs will help."""
 
 
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
@@ -170,9 +176,11 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     if builder.facts.conflicts:
         problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
         return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_pass=builder.now)
-    builder = _without_lost_data(builder)
+    builder = launches.charge(_without_lost_data(builder))
     view, status = builder.view, builder.status
-    policy = view.policy(pool)
+    unlimited = view.provisioner(pool)
+    provisioner = unlimited.for_job(builder.job, status, builder.now)
+    policy = provisioner.policy
     departure = group.plan_departure(builder, policy)
     without = [*(claim.id for claim in builder.ended_claims), *departure.claims]
     excluded = {**builder.facts.excluded, **departure.nodes}
@@ -181,28 +189,35 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         if status.next_node and request.pin is None:
             with_image = replace(request, pin=status.next_node)
             request = with_image if plan(with_image, fleet, policy).placed else request
-        result = place(request, fleet, policy, seed=builder.facts.seed, first=FIRST_RANKED)
-        unplaced = isinstance(result.answer, Unschedulable)
-        more = own_ports(request, fleet) if unplaced else ""
-        more += own_reservations(request, fleet, policy) + no_machines(request, fleet, policy) if unplaced else ""
-        reason = "SpendCeiling" if unplaced and _is_too_expensive(request, fleet, policy) else "NoFit"
-        stuck = not result.placed and _needs_program(builder, request, fleet, policy)
-        known = (_why_bound(request, fleet, policy) or _lacks_engines(builder, fleet)) if unplaced else ""
-    payload = summary(result, policy.ranking).to_dict()
-    payload["drawn"] = list(drawn(result, policy.ranking))
-    payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
-    payload["replay"] |= {} if request.pin is None else {"pin": request.pin}
-    if isinstance(result.answer, Placed):
-        return _placed(builder, result.answer, request, payload)
-    if isinstance(result.answer, Provision):
-        refused = machine_order.refusal(builder, pool)
-        if refused:
-            return _not_placed(builder, payload, refused, NO_CAPACITY, "ProvisionedTooOften", stuck=False)
-        machine, place_on_it = machine_order.order(builder, pool, result.answer, request)
-        return _placed(machine_order.ordering(builder, machine), place_on_it, request, payload)
-    return _not_placed(
-        builder, payload, known or f"{payload['sentence']}{more}", result.answer.code, reason, stuck=stuck
-    )
+        identity = launches.identity(builder, status.attempt)
+        assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=FIRST_RANKED)
+        payload = summary(assignment.plan, policy.ranking).to_dict()
+        payload["drawn"] = list(drawn(assignment.plan, policy.ranking))
+        payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
+        payload["replay"] |= {} if assignment.request.pin is None else {"pin": assignment.request.pin}
+        payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
+        if not isinstance(answer := assignment.plan.answer, Unschedulable):
+            failure = None
+        elif _is_over_limit(builder, request, fleet, unlimited.policy):
+            failure = _Failure(answer.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
+        else:
+            more = own_ports(request, fleet) + own_reservations(request, fleet, policy)
+            problem = _why_bound(request, fleet, policy) or _lacks_engines(builder, fleet, policy)
+            failure = _Failure(
+                answer.code,
+                "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
+                problem or f"{payload['sentence']}{more}{no_machines(request, fleet, policy)}",
+                _needs_program(builder, request, fleet, unlimited.policy),
+            )
+    return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
+
+
+def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView, unlimited: PoolPolicy) -> bool:
+    """Whether only `machinesPerJobPerHour` keeps an instance from being launched."""
+    pool = builder.view.pool
+    if pool is None or not hourly_limit(builder.job, builder.status, pool, builder.now):
+        return False
+    return isinstance(place(request, fleet, unlimited).answer, Provision)
 
 
 def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder:
@@ -232,9 +247,12 @@ def _why_bound(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
     return f"is bound to {request.pin}, which {text}"
 
 
-def _lacks_engines(builder: DecisionBuilder, fleet: FleetView) -> str:
-    """What to do if the job has an image, and none of the nodes runs containers; else empty."""
-    if builder.job.spec.image is None:
+def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:
+    """What to do if the job has an image, and none of the nodes runs containers; else empty.
+
+    An elastic tier gives its own reason.
+    """
+    if builder.job.spec.image is None or any(tier.elastic for tier in policy.tiers):
         return ""
     nodes = fleet.index(builder.job.spec.pool).members.values()
     if not nodes or any(node.label(driver_label(CONTAINER)) is not None for node in nodes):
@@ -253,12 +271,13 @@ def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) ->
 
 def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
     """Whether only nodes without the job's program could run it: neither time nor other jobs will change that."""
-    refused = {refusal.node for refusal in recent_refusals(builder.status, builder.now)}
+    refused = {refusal.node for refusal in known_refusals(builder.status, builder.now)}
     if not refused or builder.view.unheard:
         return False
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
     answer = plan(replace(request, excluded=excluded), fleet, policy)
-    return answer.placed and not any(rejection.filter in PASSING for rejection in answer.rejections)
+    fits = not isinstance(answer.answer, Unschedulable)
+    return fits and not any(rejection.filter in PASSING for rejection in answer.rejections)
 
 
 def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
@@ -280,13 +299,14 @@ def _remembered(status: JobStatus) -> dict[str, object]:
     """The fields of the status that a request to the placer depends on."""
     known = status.model_dump(include={"excluded_node", "excluded_reason", "ever_ran"})
     refusals = [refusal.model_dump(mode="json") for refusal in status.refusals]
-    return {**known, **({"refusals": refusals} if refusals else {})}
+    launched = [launch.model_dump(mode="json") for launch in status.launches]
+    return {**known, **({"refusals": refusals} if refusals else {}), **({"launches": launched} if launched else {})}
 
 
-def _placed(
-    builder: DecisionBuilder, answer: Placed, request: Request, payload: Mapping[str, object]
-) -> DecisionBuilder:
+def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[str, object]) -> DecisionBuilder:
     """Claim the capacity and order the start, in one decision."""
+    answer, request, builder = assignment.placed, assignment.request, launches.record(builder, assignment)
+    assert answer is not None
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
     restarts = status.restarts
@@ -362,13 +382,9 @@ def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Alloca
     )
 
 
-def _not_placed(
-    builder: DecisionBuilder, payload: Mapping[str, object], problem: str, code: str, reason: str, *, stuck: bool
-) -> DecisionBuilder:
-    """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one.
-
-    `code` is that of the event, `reason` that of the condition.
-    """
+def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:
+    """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one."""
+    code, reason, problem, stuck = failure
     avoided_once = refused_by_node(builder) and builder.status.excluded_node is not None
     recorded = builder.status.planned_at == builder.now
     waiting = _pending(builder).with_status(
@@ -382,7 +398,7 @@ def _not_placed(
     if not recorded:
         event = Event("PlacementFailed", "noProgram" if stuck else code, "Warning", payload)
         waiting = waiting.adding(events=(event,), wake=_jobs_to_wake(builder, only_untried=True))
-    refusals = recent_refusals(builder.status, builder.now)
+    refusals = known_refusals(builder.status, builder.now)
     lacking = messages.missing_program(builder.job, refusals) if stuck else ""
     cause = messages.cause_of(refusals)
     return waiting.report(

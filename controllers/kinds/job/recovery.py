@@ -7,6 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
+from rmctl.controllers.launch_limits import image_refusals
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.kinds.pool import Pool
@@ -126,8 +127,11 @@ def _without_streaks(status: JobStatus) -> JobStatus:
     return updated(status, consecutive_failures=0, consecutive_internal_errors=0)
 
 
-def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float) -> Recovery:
-    """The agent refused the start. Final if the spec is invalid, else tried elsewhere; not counted as a restart."""
+def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, machine_image: str = "") -> Recovery:
+    """The agent refused the start. Final if the spec is invalid, else tried elsewhere; not counted as a restart.
+
+    `machine_image` is set if the node is a new cloud instance.
+    """
     status = updated(without_instance(status), attempt=status.next_attempt)
     if start.code == CANCELLED:
         return Recovery(status)
@@ -141,16 +145,7 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float) 
         excluded_node=start.target,
         excluded_reason=f"{messages.REFUSED}{reason}",
     )
-    if start.code in LACKING:
-        refusal = Refusal(
-            node=start.target,
-            reason=reason,
-            at=now,
-            image=start.code == NO_IMAGE,
-            unshared=start.code == NOT_SHARED,
-        )
-        status = _with_refusal(status, refusal)
-    return Recovery(status, (event,), start.target)
+    return Recovery(with_refusal(status, start, now, machine_image), (event,), start.target)
 
 
 def rejection_event(start: EffectRecord) -> Event:
@@ -159,9 +154,20 @@ def rejection_event(start: EffectRecord) -> Event:
     return Event("JobRejected", message, "Warning", {"node": start.target, "code": start.code or ""})
 
 
-def _with_refusal(status: JobStatus, latest: Refusal) -> JobStatus:
-    """Remember that a node lacks what the job needs."""
-    others = [refusal for refusal in recent_refusals(status, latest.at) if refusal.node != latest.node]
+def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_image: str) -> JobStatus:
+    """Remember the refusal of a start if the node lacks something that the job needs."""
+    if start.code not in LACKING:
+        return status
+    others = [refusal for refusal in known_refusals(status, now) if refusal.node != start.target]
+    latest = Refusal(
+        node=start.target,
+        reason=start.error or start.code,
+        at=now,
+        image=start.code == NO_IMAGE,
+        unshared=start.code == NOT_SHARED,
+        machine_image=machine_image,
+        repeated=any(refusal.node == start.target for refusal in status.refusals),
+    )
     return updated(status, refusals=(*others, latest)[-MOST_REFUSALS:])
 
 
@@ -247,6 +253,12 @@ def recent_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
     return tuple(refusal for refusal in status.refusals if now - refusal.at <= HOUR)
 
 
+def known_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
+    """The recent refusals, and the older ones that still rule out a machine image."""
+    lasting = image_refusals(status, now)
+    return tuple(refusal for refusal in status.refusals if now - refusal.at <= HOUR or refusal in lasting)
+
+
 def last_exit_of(row: Instance) -> LastExit:
     return LastExit(
         at=row.at,
@@ -280,6 +292,8 @@ def without_failures(job: Job, status: JobStatus) -> JobStatus:
         restarts=status.restarts.model_copy(update={"at": (), "last_hour": 0}),
         consecutive_failures=0,
         refusals=(),
+        launches=(),
+        machines_at=(),
         terminal=None,
         owes_restart=False,
         failed_replacement=None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.kinds.job import addresses, awaited_devices, clock_status, effects, group, instances
+from rmctl.controllers.kinds.job import addresses, awaited_devices, clock_status, effects, group, instances, launches
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, silent_condition, wait_for_stop
@@ -142,6 +142,7 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
     node = builder.view.node(claim.node)
     node_view = builder.view.fleet.node(claim.node)
     runs = row.state in ("running", "ready")
+    builder = launches.trust_image(builder, claim.node) if runs else builder
     builder = builder.with_status(
         phase="running" if runs else "stopping" if row.state == "stopping" else "starting",
         zone=node.zone or None,

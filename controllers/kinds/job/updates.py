@@ -17,7 +17,7 @@ from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.recovery import updated, with_new_run, without_failures
 from rmctl.controllers.kinds.job.view import placement_request
-from rmctl.placement import Placed, place
+from rmctl.placement import Placed, Provision, place
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
@@ -142,9 +142,9 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
     job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
     assert view.pool is not None
     assert claim is not None
-    policy = view.policy(view.pool)
     lacking = {refusal.node: f"{messages.REFUSED}{refusal.reason}" for refusal in refusals}
     status = updated(builder.status, refusals=(), excluded_node=None, excluded_reason=None)
+    policy = view.provisioner(view.pool).policy
     leaving = [*_claims_being_replaced(builder), *_claims_of_followers(builder, claim.node)]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
@@ -152,9 +152,11 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
         result = place(pinned, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
-    if not result.placed:
-        return None, str(summary(result, policy.ranking).to_dict()["sentence"])
-    return result.answer.node if isinstance(result.answer, Placed) else None, ""
+    if isinstance(result.answer, Placed):
+        return result.answer.node, ""
+    if isinstance(result.answer, Provision) and not refusals:  # a new instance could not pull the image either
+        return None, ""
+    return None, str(summary(result, policy.ranking).to_dict()["sentence"])
 
 
 def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:

@@ -10,12 +10,14 @@ from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.recovery import last_exit_of, recent_refusals
+from rmctl.controllers.launch_limits import machine_image
+from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.supply import NO_SUPPLY, Supply
-from rmctl.placement import FleetView, PoolPolicy, Request
+from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import DRAINING
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
@@ -23,7 +25,7 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, JobStatus, Move
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
-from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.labels import USES_OTHERS, uses_label
@@ -39,6 +41,7 @@ RECONNECT_SECONDS = 10.0
 """Agents that run connect to a new server within this time."""
 COMING = frozenset({"starting", "running", "stopping", "backoff"})
 """Phases of a job that is probably ready soon."""
+NEW_INSTANCE_SECONDS = 3600.0
 REFUSED_RETRY_SECONDS = 300.0
 """A node without the job's program is tried again after this long, if no other node has a place."""
 
@@ -67,6 +70,9 @@ class NodeState:
     """Why its machine will not come, or not in time."""
     terminating_since: float | None = None
     """When the termination of its machine was requested."""
+    instance: InstanceDescription | None = None
+    """Set if an elastic tier launched it."""
+    created_at: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -123,6 +129,8 @@ class JobView:
     slots: Sequence[MoveSlot] = ()
     """The jobs of its pool and of its bundle that move or wait for their turn, if a migration asks for a move."""
     supply: Supply = NO_SUPPLY
+    ended_launches: frozenset[str] = frozenset()
+    """The nodes in `status.launches` whose instances have ended or are being terminated."""
     interrupted: frozenset[str] = frozenset()
     """Its nodes whose machines are about to be taken away."""
     urgent: frozenset[str] = frozenset()
@@ -143,9 +151,13 @@ class JobView:
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
 
-    def policy(self, pool: Pool) -> PoolPolicy:
-        """The policy by which the job is placed in its pool now."""
-        return placement_requests.policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=self.supply)
+    def image_of_new_instance(self, name: str, now: float) -> str:
+        """Empty for any other node. An older instance may differ from its image, or have a full disk."""
+        node = self.node(name)
+        return machine_image(node.instance) if node.instance and now - node.created_at < NEW_INSTANCE_SECONDS else ""
+
+    def provisioner(self, pool: Pool) -> Provisioner:
+        return Provisioner(pool, self.scheduling, self.supply)
 
     def instance(self, instance: str) -> Instance | None:
         return next((row for row in self.instances if row.id == instance), None)
@@ -169,6 +181,7 @@ def observe(job: Job, reader: Reader) -> JobView:
         server_started_at=reader.server_started_at,
         siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
         supply=Supply.of(reader, job.spec.pool) if reader.scheduling().clouds else NO_SUPPLY,
+        ended_launches=frozenset(launch.node for launch in job.status.launches if _has_ended(launch.node, reader)),
         migrations=migrations,
         slots=reader.move_slots(job) if moves else (),
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
@@ -183,6 +196,11 @@ def observe(job: Job, reader: Reader) -> JobView:
             if other.status.node in vacated and _is_current(other)
         ),
     )
+
+
+def _has_ended(name: str, reader: Reader) -> bool:
+    node = reader.find(Ref("node", name))
+    return not isinstance(node, Node) or node.status.given_up or node.status.terminate is not None
 
 
 def _is_changing(job: Job) -> bool:
@@ -328,6 +346,8 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
         machine=_machine(node) if facts is None else "",
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
         terminating_since=None if status.terminate is None else status.terminate.issued_at,
+        instance=node.spec.instance,
+        created_at=node.created_at,
     )
 
 
@@ -378,7 +398,8 @@ def placement_request(
     """`fleet` is the view less the claims that this job would release.
 
     `lost_races` are nodes whose capacity another job took during this pass, with the reason. The node on which the job
-    has failed is the first to be used again if no other has a place.
+    has failed is the first to be used again if no other has a place. So is an instance that was launched for the job
+    and refused it for a passing reason, since the next one would be no different.
     """
     avoided = (
         {} if status.excluded_node is None else {status.excluded_node: status.excluded_reason or messages.RECOVERING}
@@ -390,7 +411,11 @@ def placement_request(
     if status.plans or not again:
         again |= view.unheard - refused.keys()
     if now is not None and status.plans:
-        again |= {refusal.node for refusal in refusals if now - refusal.at >= REFUSED_RETRY_SECONDS}
+        # More retries would keep a cloud instance from ever becoming idle.
+        retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
+        again |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
+    if (status.excluded_reason or "").startswith(messages.REFUSED):
+        again |= {launch.node for launch in status.launches if launch.node in avoided} - refused.keys()
     return placement_requests.request_for(
         job.ref,
         job.spec,

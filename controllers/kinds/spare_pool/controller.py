@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar
 
-from rmctl.controllers.kinds.spare_pool import orders, report
-from rmctl.controllers.kinds.spare_pool.orders import Market
+from rmctl.controllers.kinds.spare_pool import report
+from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen, surplus
+from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts, RequestDrain, TagSpare, Unconsumed
@@ -42,7 +43,10 @@ class SparePoolView:
     """All nodes of the pool that are tagged as spares, also those that have taken a job."""
     images: Collection[str] = ()
     """Those of the templates in `warmFor`."""
-    market: Market = field(default_factory=Market)
+    provisioner: Provisioner | None = None
+    """None if the pool does not exist."""
+    tier_nodes: int = 0
+    """The size of the pool's first elastic tier."""
     check_seconds: float = 60.0
 
 
@@ -64,14 +68,10 @@ class SparePoolController:
                 if node.spec.spare is not None
             ),
             images=reader.images_of(resource.spec.warm_for),
-            market=Market(
-                pool=pool if isinstance(pool, Pool) else None,
-                clouds=reader.scheduling().clouds,
-                machines=sum(
-                    tier is not None and node.spec.tier == tier.name and node.spec.provider != "agent" for node in nodes
-                ),
-                supply=Supply.of(reader, name),
+            provisioner=(
+                Provisioner(pool, reader.scheduling(), Supply.of(reader, name)) if isinstance(pool, Pool) else None
             ),
+            tier_nodes=0 if tier is None else sum(node.spec.tier == tier.name for node in nodes),
             check_seconds=reader.scheduling().spare_seconds,
         )
 
@@ -91,7 +91,8 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     ended = surplus(found, spec.target_count, view.images)
     kept = [one for one in found if one not in ended]
     on_the_way = sum(not one.ready for one in kept)
-    machines, obstacle = orders.order(resource, status, view.market, spec.target_count - len(kept), on_the_way, now)
+    count = min(spec.target_count - len(kept), MAX_CONCURRENT_LAUNCHES - on_the_way)
+    machines, obstacle = launch_spares(resource, status, view.provisioner, view.tier_nodes, count, now)
     if any(now < one.node.created_at + HOUR for one in ended):
         suggested = max(len(found), status.suggested_target or 0)
         status = report.updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from rmctl.controllers.kinds.spare_pool.orders import Obstacle
+from rmctl.controllers.kinds.spare_pool.refill import Obstacle
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition, find

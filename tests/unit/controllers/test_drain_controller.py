@@ -12,7 +12,10 @@ from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.phases import Seen, next_phase
 from rmctl.controllers.kinds.drain.places import Plans
 from rmctl.controllers.kinds.drain.view import DrainView
+from rmctl.controllers.machine_orders import Provisioner
+from rmctl.controllers.placement_settings import PLAIN
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
+from rmctl.controllers.supply import NO_SUPPLY
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
 from rmctl.resources.instants import instant
@@ -64,7 +67,9 @@ def a_view(*jobs: JobSeen, room: int = 4, provider: str = "agent", pool: Pool | 
     spec = NodeSpec.model_validate({"pool": "local", "provider": provider})
     node = Node(Ref("node", "a"), "n", 1, 1, spec, NodeStatus(phase="running"))
     pool = pool or a_pool_with()
-    return DrainView(node=node, pool=pool, jobs=jobs, plans=Plans(fleet, {"local": pool}), **more)
+    return DrainView(
+        node=node, pool=pool, jobs=jobs, plans=Plans(fleet, {"local": Provisioner(pool, PLAIN, NO_SUPPLY)}), **more
+    )
 
 
 def here(job: Job, *moves: Migration) -> JobSeen:

@@ -343,18 +343,14 @@ def test_restarts_before_a_machine_came_for_the_job_do_not_count_any_more(spare,
     assert (on.job.status.restarts.last_hour, on.job.status.restarts.failed) == (left, 2)
 
 
-def test_a_job_gets_only_so_many_machines_an_hour():
+def test_instances_that_never_come_do_not_count_against_the_job():
     on = elastic()
-    for _ in range(6):
-        on.run()
-        name = list(on.machines)[-1]
-        on.fail_machine(name, "refused")
-        on.run()
     on.run()
-    assert len(on.machines) == 6
-    assert "6 machines were ordered for it within an hour" in on.said()[2]
-    on.after(3601).run()
-    assert len(on.machines) == 7
+    for _ in range(7):
+        on.fail_machine(list(on.machines)[-1], "refused")
+        on.run()
+        on.run()
+    assert (len(on.machines), on.job.status.machines_at) == (8, ())
 
 
 @pytest.mark.req("F309", "F310")
@@ -369,5 +365,5 @@ def test_a_move_may_order_a_machine():
     assert on.effects["prepare/1/2"].target == machine.node
     on.fail_machine(machine.node)
     on.run()
-    assert on.job.status.move.phase == "aborted"
-    assert on.said()[:2] == ("True", "Running")
+    assert (on.job.status.move.phase, on.job.status.move.target_node) == ("preparing", list(on.machines)[1])
+    assert on.said()[:2] == ("True", "Moving")

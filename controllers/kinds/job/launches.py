@@ -1,0 +1,70 @@
+"""The instances that were launched for a job, and which of them count against `machinesPerJobPerHour`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rmctl.controllers.kinds.job.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.recovery import FAILURE, HOUR, LOSS, RULES
+from rmctl.controllers.kinds.job.resting import refused_by_node
+from rmctl.controllers.machine_orders import Assignment
+from rmctl.resources.kinds.job import Launch
+
+
+def identity(builder: DecisionBuilder, attempt: int) -> str:
+    """Determines the name of a new node, so that a repeated reconcile launches no second instance."""
+    return f"{builder.job.uid} {builder.status.run_generation} {attempt}"
+
+
+def charge(builder: DecisionBuilder) -> DecisionBuilder:
+    """Update the count of a job that is about to be scheduled again. This reads its last exit and its refusals."""
+    charged = (_charged(builder, launch) for launch in builder.status.launches)
+    return _with_launches(builder, [launch for launch in charged if launch is not None])
+
+
+def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
+    """Launch the assignment's instance, if it needs one. An instance that the job returns to is not used up."""
+    assert assignment.placed is not None
+    node, known = assignment.placed.node, builder.status.launches
+    if assignment.machine is not None:
+        builder = replace(builder, machines=(*builder.machines, assignment.machine))
+    elif all(launch.node != node for launch in known):
+        return builder
+    used = [launch for launch in known if launch.used_up_at is not None and launch.node != node]
+    return _with_launches(builder, [*used, Launch(node=node)])
+
+
+def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
+    """The job is running on this node, so earlier refusals no longer rule out the node's machine image."""
+    refusals = builder.status.refusals
+    image = builder.view.image_of_new_instance(node, builder.now) if refusals else ""
+    return builder.with_status(refusals=tuple(r for r in refusals if r.machine_image != image)) if image else builder
+
+
+def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
+    """None for a launch that no longer counts."""
+    if launch.used_up_at is None:
+        launch = _with_outcome(builder, launch)
+    expired = launch.used_up_at is not None and builder.now - launch.used_up_at >= HOUR
+    reclaimed = launch.lost and launch.node in builder.view.ended_launches  # a job can hang an instance, but not end it
+    return None if expired or reclaimed else launch
+
+
+def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
+    status, last = builder.status, builder.status.last_exit
+    refused = refused_by_node(builder) and status.excluded_node == launch.node
+    if refused or any(refusal.node == launch.node for refusal in status.refusals):
+        return Launch(node=launch.node, used_up_at=builder.now)
+    if last is None or last.node != launch.node:
+        return launch
+    rule, succeeded = RULES[last.cause], (last.cause, last.code) == ("exited", 0)
+    if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not succeeded)):
+        return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS)
+    return launch
+
+
+def _with_launches(builder: DecisionBuilder, launches: list[Launch]) -> DecisionBuilder:
+    if not launches and not builder.status.launches:
+        return builder
+    times = tuple(launch.used_up_at for launch in launches if launch.used_up_at is not None)
+    return builder.with_status(launches=tuple(launches), machines_at=times)

@@ -1,0 +1,72 @@
+"""The tiers that launch no more instances for one job, because of what the job did with earlier ones.
+
+Provider failures never count here. They close a place for every job, through `Supply`.
+"""
+
+from __future__ import annotations
+
+from rmctl.controllers.instance_description import describe
+from rmctl.controllers.supply import Supply
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.kinds.job import Job, JobStatus, Refusal
+from rmctl.resources.kinds.node import InstanceDescription
+from rmctl.resources.kinds.pool import Pool, Tier
+from rmctl.resources.names import people
+
+HOUR = 3600.0
+NOT_ON_DISK = {"subnets", "tags", "labels", "capacity_reservation"}
+"""The launch settings that have no effect on what an instance can run."""
+
+
+def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: float) -> dict[str, str]:
+    """By tier name, why it launches nothing for this job and what would help."""
+    if not status.launches and not status.refusals:
+        return {}
+    elastic = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic"]
+    if limit := hourly_limit(job, status, pool, now):
+        return {tier.name: limit for tier in elastic}
+    refusals = {refusal.machine_image: refusal for refusal in image_refusals(status, now)}
+    return {
+        tier.name: (
+            f"{refusal.node}, a new instance with the same image, refused the job ({refusal.reason}); "
+            f"fix the job or the tier's `machine`, or retry with `rmctl restart {people(job.name)}`"
+        )
+        for tier in (elastic if refusals else ())
+        if (refusal := refusals.get(_image_of(tier, supply))) is not None
+    }
+
+
+def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
+    """The message for a job that has reached `machinesPerJobPerHour`, or ""."""
+    limit = pool.spec.limits.machines_per_job_per_hour
+    used = [launch for launch in status.launches if launch.used_up_at is not None and now - launch.used_up_at < HOUR]
+    if len(used) < limit:
+        return ""
+    instances = "1 instance" if len(used) == 1 else f"{len(used)} instances"
+    return (
+        f"the job has used up {instances} within an hour, and machinesPerJobPerHour of pool {pool.name} is {limit}; "
+        f"`rmctl restart {people(job.name)}` resets the count"
+    )
+
+
+def image_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
+    """The refusals that hold for every instance with the same machine image.
+
+    A machine image never gains a program. A registry may gain a container image, so a failed pull expires.
+    """
+    return tuple(
+        refusal
+        for refusal in status.refusals
+        if refusal.machine_image and (not refusal.image or now - refusal.at <= HOUR)
+    )
+
+
+def machine_image(instance: InstanceDescription) -> str:
+    """Equal for instances that boot with the same software and credentials, whatever their tier, type and zone."""
+    settings = instance.machine.model_dump(mode="json", exclude=NOT_ON_DISK, exclude_defaults=True)
+    return fingerprint([settings, instance.model_dump(mode="json", include={"root_volume"})])[:16]
+
+
+def _image_of(tier: Tier, supply: Supply) -> str:
+    shapes = supply.shapes(tier)
+    return machine_image(describe(tier, shapes[0], supply.catalog(tier))) if shapes else ""
