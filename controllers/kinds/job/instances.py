@@ -122,7 +122,7 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
 
 
 def may_have_started(state: InstanceState | None) -> bool:
-    """Whether the instance may be alive. A start that has never been sent, as to a machine that is booting, is not."""
+    """Whether the instance may be alive. A start that has never been attempted is not."""
     return isinstance(state, Running | StartUnknown) or (isinstance(state, StartSent) and state.record.attempts > 0)
 
 

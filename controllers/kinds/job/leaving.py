@@ -49,7 +49,8 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
         builder, granted = permits.acquire(builder, Request("move", Urgency.IMMEDIATE))
         event = Event("JobUpdated", f"is stopped, and leaves {claim.node}, which is being drained")
         return _leave(builder, event) if granted else builder
-    if isinstance(builder.wanted_state, StartSent) and not may_have_started(builder.wanted_state):
+    is_booting = bool(builder.view.node(claim.node).machine)  # attempts to reach it count, but cannot have arrived
+    if isinstance(builder.wanted_state, StartSent) and (is_booting or not may_have_started(builder.wanted_state)):
         return _leave(builder, Event("JobUpdated", f"has not started, and leaves {claim.node}, which is being drained"))
     return builder
 

@@ -8,7 +8,7 @@ from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, exp
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import awaited_devices, ends, instances, launches, move_group, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
-from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running, may_have_started
+from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
 from rmctl.controllers.kinds.job.placement import claim_for, gpu_index, placement_event, reservation_of
 from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.machine_orders import Assignment, Provisioner
@@ -196,7 +196,7 @@ def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     claim = next((claim for claim in builder.view.allocations if claim.instance == move.target), None)
     state = builder.states.get(move.target or "")
-    if claim is not None and not may_have_started(state):
+    if claim is not None:
         problem = _launch_problem(builder, claim.node)
         if problem or awaited_devices.have_been_reported(builder, claim):
             return move_steps.start_over(builder).adding(

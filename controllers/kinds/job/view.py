@@ -200,7 +200,7 @@ def observe(job: Job, reader: Reader) -> JobView:
 
 def _has_ended(name: str, reader: Reader) -> bool:
     node = reader.find(Ref("node", name))
-    return not isinstance(node, Node) or node.status.given_up or node.status.terminate is not None
+    return not isinstance(node, Node) or node.deleting or node.status.given_up or node.status.terminate is not None
 
 
 def _is_changing(job: Job) -> bool:
