@@ -10,14 +10,15 @@ from rmctl.controllers.kinds.reservation.requests import (
     allocation,
     claims_inside,
     current_placements,
+    no_place,
+    policy_for,
     request_of,
 )
 from rmctl.controllers.messages import missing_pool
-from rmctl.controllers.placement_requests import policy_of
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.runtime.fleet import Fleet, claim_of
 from rmctl.controllers.runtime.reader import SnapshotReader
-from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request
+from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request, Unschedulable
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.claims import granted_devices, leased
 from rmctl.placement.gang import gang
@@ -46,7 +47,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
     _, end = resource.window(tx.now)
     if end is not None and end <= tx.now:
         return _no(TOO_LATE)
-    policy = policy_of(pool.spec, fleet.scheduling, archived=pool.deleting)
+    policy = policy_for(pool, fleet.scheduling)
     held = tuple(reader.allocations(uid=resource.uid))
     its_own, inside = current_placements(resource, held, scratch), claims_inside(resource, held, scratch)
     own = [one.id for one in held]
@@ -76,13 +77,14 @@ def _answer(
         asked = resource.spec.gang
         found = gang(request, view, policy, size=asked.size, domain=asked.domain)
         if not found.members:
-            return _no(found.reason) | _preempting(reader, resource, request, view, policy), ()
+            return _no(no_place(found.reason, policy)) | _preempting(reader, resource, request, view, policy), ()
         return {"fits": True, "candidates": _members(found.members)}, found.members
     done = place(request, view, policy, first=MOST_CANDIDATES)
     if isinstance(done.answer, Placed):
         candidates = [_candidate(one, request, view, policy) for one in done.ranked]
         return {"fits": True, "candidates": candidates}, (done.answer,)
-    answer = _no(getattr(done.answer, "reason", "no such node exists yet"))
+    assert isinstance(done.answer, Unschedulable)
+    answer = _no(no_place(done.answer.reason, policy))
     return answer | _preempting(reader, resource, request, view, policy), ()
 
 

@@ -6,7 +6,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
-from rmctl.controllers import placement_requests
 from rmctl.controllers.kinds.reservation import preempting, requests
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
@@ -124,7 +123,7 @@ def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Fa
     drained = requests.drained_nodes(view.allocations, view.fleet)
     if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
         return None
-    policy = placement_requests.policy_of(view.pool.spec, view.scheduling, archived=view.pool.deleting)
+    policy = requests.policy_for(view.pool, view.scheduling)
     with view.fleet.without(_own_claims(resource, view)) as fleet:
         context = PlacerContext(fleet, policy, now, facts.seed, facts.excluded, [resource], view.scheduling)
         answer = PLACERS[Inline.id].place(resource, context)
@@ -144,7 +143,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
     if facts.conflicts:
         message = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
-    policy = placement_requests.policy_of(view.pool.spec, view.scheduling, archived=view.pool.deleting)
+    policy = requests.policy_for(view.pool, view.scheduling)
     room: Room | None = None
     placements = () if view.lost else requests.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
@@ -159,7 +158,8 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         case Pending() if room is not None and all(victim.agreed for victim in room.victims):
             return _take(resource, view, room, now)
         case Pending(reason=reason):
-            waiting = _wait(resource, view, now, "NoFit", reason, () if room is None else room.victims)
+            victims = () if room is None else room.victims
+            waiting = _wait(resource, view, now, "NoFit", requests.no_place(reason, policy), victims)
             return replace(waiting, claims=answer.claims, wake=(*answer.wake, *waiting.wake))
         case Placed(allocations=allocations):
             return _book(view, answer, _report_booking(resource, view, allocations, now))

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from rmctl.controllers.expansion import BUNDLE_LABEL
-from rmctl.controllers.placement_requests import asks_of_devices
+from rmctl.controllers.placement_requests import asks_of_devices, policy_of
+from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.controller import Reader
-from rmctl.placement import Amounts, FleetView, Placed, Request, capability_labels
+from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy, Request, capability_labels
 from rmctl.placement.filters import DRAINING
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, ReservationSpec, ReservedAmounts
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -164,3 +167,17 @@ def is_whole(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
     spec, start = resource.spec, allocations[0].starts_at or 0.0
     end = spec.end if spec.duration_seconds is None else start + spec.duration_seconds
     return end is not None and allocations[0].ends_at >= end
+
+
+def policy_for(pool: Pool, scheduling: Scheduling) -> PoolPolicy:
+    """A reservation is booked on existing nodes only."""
+    return replace(policy_of(pool.spec, scheduling, archived=pool.deleting), provisioning=False)
+
+
+def no_place(reason: str, policy: PoolPolicy) -> str:
+    elastic = any(tier.elastic for tier in policy.tiers)
+    return (
+        f"{reason}; no instance is launched for a reservation, but a spare-pool can provide nodes"
+        if elastic
+        else reason
+    )
