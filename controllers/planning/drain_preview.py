@@ -22,7 +22,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, people
 from rmctl.store.db.transaction import Tx
 
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
@@ -58,7 +58,7 @@ class _Planned:
 def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -> Document:
     """`jobs` are those of all these nodes, planned one after the other as if all of the nodes were closed.
 
-    `warnings` name the outages that force would cause, and the reservations that would stay behind.
+    `warnings` name the outages that force would cause, and the reservations and volumes that would stay behind.
     """
     with fleet.planning():
         reader = SnapshotReader(tx, fleet, 0.0)
@@ -74,6 +74,7 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
         ]
         plans = replace(read_plans(moving, reader), fleet=fleet.view.copy())
         staying = [warning for name in terms for warning in _reservation_warnings(name, owners[name], reader)]
+        staying += [warning for name in terms for warning in _volume_warnings(terms[name], owners[name], reader)]
     places = find_places(moving, plans, tuple(terms), tx.now)
     planned = [
         _Planned(seen, terms[name], _preview(seen, terms[name], places.get(seen.ref), obstacles.get(seen.ref)))
@@ -103,6 +104,16 @@ def _reservation_warnings(node: str, owners: Sequence[Ref], reader: SnapshotRead
     for ref in owners:
         if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation):
             yield f"{ref} stays on {node} and {report.staying(reservation).reason}"
+
+
+def _volume_warnings(terms: Terms, owners: Sequence[Ref], reader: SnapshotReader) -> Iterator[str]:
+    """A running job's volumes are an obstacle. Those of a job that is not running would go unnoticed."""
+    node = terms.node
+    if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
+        for job in reader.jobs_with_volumes_on(node.name):
+            if job.ref not in owners:
+                lost = f"terminating {node.name} deletes the volumes of {people(job.name)}"
+                yield f"{lost}; --keep-node keeps the instance"
 
 
 def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacle | None) -> DrainedJobPreview:

@@ -27,7 +27,7 @@ from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, resources
 from rmctl.store.auth import secrets
-from rmctl.store.capacity import device_bookings, ledger, move_slots
+from rmctl.store.capacity import device_bookings, ledger, move_slots, volumes
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
@@ -71,6 +71,9 @@ class SnapshotReader:
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)
+
+    def jobs_with_volumes_on(self, node: str) -> Sequence[Job]:
+        return volumes.list_jobs_on(self._tx, node)
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)

@@ -547,6 +547,17 @@ class Job(Resource[JobSpec, JobStatus]):
     """A job as it was read."""
 
     @property
+    def volume_node(self) -> str | None:
+        """The node that may hold the only copy of its named volumes.
+
+        A job is bound to that node only once it has been ready, but an earlier instance may have written data too.
+        """
+        status = self.status
+        if self.spec.container is None or not self.spec.container.keeps_data:
+            return None
+        return status.data_node or status.node or (None if status.last_exit is None else status.last_exit.node)
+
+    @property
     def belongs_to(self) -> str:
         """`bundle/site`: the resource that has created it."""
         return f"{'node-service' if self.spec.node_service else 'bundle'}/{self.spec.bundle}"

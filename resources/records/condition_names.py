@@ -14,9 +14,9 @@ CONDITION_NAMES = frozenset(
     NotShared NotStarted NotYet Open OutOfStock Overclaimed Partial PastPointOfNoReturn Paused Placed Preempted
     Preempting PrimaryRunning ProviderDegraded ProvisionedTooOften Provisioning PullFailed Pulling Quiet Ready
     Rebalance Reclaims ReconcileFailed Recovered Recovering Rejections Reloading RemediationHeld RepeatedExit
-    ReplacedTooOften ReplacementFailed Replacing ResilienceDegraded RestartCeiling RollingOut RolloutFailed RunFailed
-    RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling SpotInterruption
-    Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable Underflow
-    Unhealthy Unreachable Unschedulable Waiting Watching Withdrawn
+    ReplacedTooOften ReplacementFailed Replacing ResilienceDegraded RestartCeiling Retained RollingOut RolloutFailed
+    RunFailed RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling
+    SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled
+    Undeliverable Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn
     """.split()
 )

@@ -11,12 +11,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, summary
-from rmctl.api.http.explain import history, machines, moves, next_steps, permits, visibility
+from rmctl.api.http.explain import history, machines, moves, next_steps, permits, releasing, visibility
 from rmctl.api.http.large_applies import turn_notice
 from rmctl.api.http.resources.endpoints import ROOT, ref_of
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.server_pause import RESUME, pause_notice
-from rmctl.api.http.services import Explanation, Services
+from rmctl.api.http.services import DrainPlanner, Explanation, Services
 from rmctl.api.http.summary import counted
 from rmctl.api.http.threads import Threads
 from rmctl.resources import conditions
@@ -216,7 +216,7 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
     sections = [
         *(_machine(tx, node) if machines.is_awaited(tx, node) else ()),
         Section("Agent", (agent,)),
-        Section("If no job comes", machines.idle_end(tx, node)),
+        Section("If no job comes", releasing.kept_for_volumes(tx, node) or machines.idle_end(tx, node)),
         Section("No new jobs because", blocks),
         Section("Jobs leave because", moves.leaving(tx, node.name)),
         Section("Room", claims),
@@ -224,6 +224,13 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
         Section("Reservations", tuple(str(owner) for owner in owners if owner.kind == "reservation")),
     ]
     return sections, next_steps.of_node(node)
+
+
+def explain_node(tx: Tx, node: Node, preview: DrainPlanner) -> Findings:
+    """Adds the advice that needs the scheduler."""
+    sections, steps = _node(tx, node)
+    advice = releasing.drain_advice(tx, node, preview)
+    return [*sections, Section("To stop paying for it", advice)], (f"rmctl drain {node.name}",) if advice else steps
 
 
 def _pool(tx: Tx, pool: Pool) -> tuple[list[Section], tuple[str, ...]]:
@@ -393,6 +400,8 @@ class Why:
 
         def read(tx: Tx) -> Reasons:
             resource = resources.get(tx, ref)
+            if isinstance(resource, Node):
+                return why(tx, resource, None, explain_node(tx, resource, self._services.foresee_drain))
             if not isinstance(resource, Job) or resource.status.phase != "pending" or resource.deleting:
                 return why(tx, resource, None)
             return why(tx, resource, self._services.explain(tx, resource))

@@ -27,6 +27,7 @@ from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
 from rmctl.controllers.runtime.decision import Release
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
@@ -156,7 +157,9 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
-    finalizers = builder.job.finalizers
+    finalizers, volume_node = builder.job.finalizers, builder.job.volume_node
+    if volume_node is not None:  # its volumes may have kept an idle instance
+        builder = builder.adding(wake=(Ref("node", volume_node),))
     builder = builder.without_instance().with_status(phase="stopping", next_start_at=None)
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
