@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, TypeVar
 
+from rmctl.controllers import kept_volumes
 from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
@@ -117,6 +118,7 @@ class PoolController:
             *_conditions(resource, view, silent, unhealthy_nodes, view.claimed, cap, troubles.values()),
             *_provider_state(resource, troubles),
             *_churn(resource, reclaims, recommendations),
+            *kept_volumes.pool_conditions(view.nodes),
         )
         status = PoolStatus(
             observed_generation=resource.generation,

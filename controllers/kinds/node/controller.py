@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from rmctl.controllers import kept_volumes
 from rmctl.controllers.kinds.node import capacity, health, images, interrupted, lifecycle, machine, schedulable
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence
@@ -17,6 +18,7 @@ from rmctl.resources.conditions import condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, NoSchedule, SpareStatus, Terminate
 from rmctl.resources.kinds.node_service import PROJECT, SERVICES_FINALIZER, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool
@@ -63,6 +65,8 @@ class NodeView:
     """The node services by the name of the job that each has or could have here."""
     service_jobs: Collection[str] = ()
     """Those of these jobs that exist."""
+    volume_jobs: Sequence[Job] = ()
+    """The jobs whose volumes keep its instance from being terminated as idle."""
 
 
 class NodeController:
@@ -98,6 +102,7 @@ class NodeController:
             interruption=interrupted.find_interruption(resource, reader),
             services=services,
             service_jobs=[name for name in services if reader.find(Ref("job", name, PROJECT)) is not None],
+            volume_jobs=kept_volumes.observe(resource, allocations, reader),
         )
 
     def decide(self, resource: Node, view: NodeView, facts: Facts) -> Decision:
@@ -216,7 +221,7 @@ class NodeController:
         )
         gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
         ended = gone and (terminate is not None or life.phase == "terminated")
-        return Decision(
+        decision = Decision(
             status,
             rooms=capacity.rooms(node, view.facts, devices),
             blocks=schedulable.block_changes(reasons, view.blocks, node.name),
@@ -224,7 +229,7 @@ class NodeController:
             effects=(*machine.orders(node, awaited, terminate, provider_id), *prefetch.effects),
             cancel=prefetch.cancel,
             sold_out=_avoided(node, view, devices, facts.now) if awaited is None else awaited.sold_out,
-            drains=machine.drains(node, view.drain, claims, idle=idle),
+            drains=machine.drains(node, view.drain, claims, idle=idle and not view.volume_jobs),
             finalizers=() if ended else _finalizers(node, view.allocations),
             remove=ended,
             events=(
@@ -253,6 +258,7 @@ class NodeController:
                 facts.now,
             ),
         )
+        return kept_volumes.report(decision, node, view.volume_jobs if idle else ())
 
 
 def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
