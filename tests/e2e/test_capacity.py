@@ -1,0 +1,332 @@
+"""Pending jobs, moves, updates and spares get their instances in one way, against the local EC2 server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.controllers.planning.replay import replay
+from rmctl.resources.devices import Device
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
+from rmctl.store.capacity import ledger
+from rmctl.store.moving import drains, interruptions
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
+
+POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
+WHOLE = {"requiredCapacity": 2}
+"""Fills an instance."""
+DATABASE = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
+ONE_PER_HOUR = {"machinesPerJobPerHour": 1}
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
+        yield made
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with elastic_fleet(tmp_path, clouds) as made:
+        yield made
+
+
+def start(fleet: ElasticFleet, pool: dict[str, Any], *entries: dict[str, Any], **bundle: Any) -> str:
+    """Returns the node of the first job, once all are running."""
+    fleet.apply(POOL, pool)
+    fleet.apply(BUNDLE, a_bundle(*entries, **bundle))
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
+    return fleet.list("job")[0].status.node
+
+
+def drain(fleet: ElasticFleet, node: str) -> None:
+    fleet.write(lambda tx: drains.request(tx, node, {}))
+
+
+def wait_for_drain(fleet: ElasticFleet, node: str, seconds: float = BOOT_SECONDS + 5) -> None:
+    fleet.wait(lambda: fleet.get(f"drain/{node}").status.phase == "done" and fleet.is_running(), seconds)
+
+
+def restart(fleet: ElasticFleet, name: str, **fields: Any) -> None:
+    fleet.apply(name, {"restartedAt": rfc3339(fleet.clock.time), **fields})
+
+
+def section(fleet: ElasticFleet, name: str, title: str) -> tuple[Any, ...]:
+    return next((rows for heading, rows in fleet.why(name).sections if heading == title), ())
+
+
+def zones(fleet: ElasticFleet) -> list[str | None]:
+    return [machine.request.zone for machine in fleet.cloud.made.values()]
+
+
+@pytest.mark.parametrize("strategy", ["overlap", "stopThenStart"])
+def test_a_move_tries_the_next_place_as_soon_as_one_is_refused(fleet: ElasticFleet, strategy: str) -> None:
+    tiers = [a_tier(zones=ZONES[:2]), a_tier("od", zones=ZONES[2:])]
+    node = start(fleet, a_pool(tiers=tiers), a_job_entry(migrationStrategy=strategy, image="web:1"))
+    fleet.cloud.full = set(ZONES[:2])
+    notice = {"deadline": rfc3339(fleet.clock.time + 120), "noticedAt": rfc3339(fleet.clock.time), "source": "person"}
+    fleet.write(lambda tx: interruptions.record(tx, node, notice))
+    assert zones(fleet) == [ZONES[0], ZONES[2]]
+    fleet.restart_server()
+    wait_for_drain(fleet, node)
+    (migration,) = fleet.list("migration")
+    assert (migration.status.outcome, fleet.get(JOB).status.tier, len(fleet.cloud.made)) == ("done", "od", 2)
+
+
+def test_co_located_jobs_follow_each_other_past_a_refused_instance(fleet: ElasticFleet) -> None:
+    entries = a_job_entry(coLocateWith=["log"]), a_job_entry("log")
+    node = start(fleet, a_pool(tiers=[a_tier(zones=ZONES)]), *entries)
+    fleet.cloud.full = set(ZONES[:2])
+    drain(fleet, node)
+    wait_for_drain(fleet, node)
+    assert [migration.status.outcome for migration in fleet.list("migration")] == ["done", "done"]
+    assert zones(fleet) == [ZONES[0], ZONES[2]]
+
+
+def test_a_move_outlasts_an_instance_that_never_boots(fleet: ElasticFleet) -> None:
+    pool = a_pool(tiers=[a_tier(zones=ZONES, provisionTimeoutMs=20_000)], migration={"preparingMs": 15_000})
+    node = start(fleet, pool | {"limits": ONE_PER_HOUR}, a_job_entry())
+    drain(fleet, node)
+    fleet.cloud.standing[-1].boots = False
+    wait_for_drain(fleet, node, 20 + BOOT_SECONDS + 5)
+    assert [migration.status.outcome for migration in fleet.list("migration")] == ["done"]
+
+
+@pytest.mark.parametrize("strategy", ["overlap", "stopThenStart"])
+def test_gpu_jobs_move_to_a_new_instance_and_get_its_real_devices(fleet: ElasticFleet, strategy: str) -> None:
+    gpu_type = {**SMALL, "instanceType": "g4dn.xlarge", "gpus": [{"model": "T4", "count": 1}]}
+    fleet.devices = {"g4dn.xlarge": (Device("GPU-7", "gpu", {"gpuModel": "T4"}),)}
+    half = {"requiredGpuCapacity": 0.5}
+    entries = (a_job_entry(name, migrationStrategy=strategy, requirements=half) for name in ("web", "api"))
+    node = start(fleet, a_pool(tiers=[a_tier(candidateInstanceTypes=[SMALL, gpu_type])]), *entries)
+    assert [job["target"] for job in fleet.preview_drain(node)["jobs"]] == ["a new g4dn.xlarge in tier spot"] * 2
+    drain(fleet, node)
+    assert [job.status.phase for job in fleet.list("job")] == ["running"] * 2
+    wait_for_drain(fleet, node)
+    (agent,) = (agent for name, agent in fleet.agents.items() if name != node)
+    assert ([command.devices for command in agent.starts], len(fleet.cloud.made)) == ([("GPU-7",)] * 2, 2)
+
+
+def test_a_job_leaves_a_booting_instance_that_is_drained(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[FIXED, a_tier()]))
+    fleet.apply(BUNDLE, a_bundle())
+    fleet.join("own")
+    drain(fleet, fleet.get(JOB).status.node)
+    assert (fleet.get(JOB).status.node, fleet.is_running()) == ("own", True)
+
+
+def test_a_drain_launches_all_of_its_instances_concurrently(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[FIXED]))
+    fleet.join("big", vcpu=8)
+    entry = a_job_entry(count=2, image="web:1", requirements=WHOLE)
+    start(fleet, a_pool(tiers=[FIXED]), entry, resiliencePolicy={"sameNode": "allow"})
+    fleet.apply(POOL, a_pool(tiers=[FIXED, a_tier()]))
+    drain(fleet, "big")
+    assert len(fleet.cloud.made) == 4
+    wait_for_drain(fleet, "big")
+    assert len(fleet.cloud.made) == 4
+
+
+def test_an_overlapping_update_launches_a_batch_concurrently_and_passes_a_full_zone(fleet: ElasticFleet) -> None:
+    entry = a_job_entry(count=3, migrationStrategy="overlap", requirements=WHOLE)
+    start(fleet, a_pool(tiers=[a_tier(zones=ZONES[:2])]), entry, update={"maxUnavailable": 2})
+    old = list(fleet.agents.values())
+    fleet.cloud.full = {ZONES[0]}
+    fleet.apply(BUNDLE, {"jobs": [entry | {"env": {"VERSION": "2"}}]})
+    assert zones(fleet)[3:] == [ZONES[1]] * 2
+    assert [instance.state for agent in old for instance in agent.instances.values()] == ["ready"] * 3
+    fleet.wait(lambda: all(job.status.moves_made for job in fleet.list("job")) and fleet.is_running(), 3 * BOOT_SECONDS)
+    versions = [[start.spec.env.get("VERSION") for start in agent.starts] for agent in fleet.agents.values()]
+    assert sorted(version for started in versions for version in started if version) == ["2"] * 3
+
+
+def test_an_update_that_fits_only_on_a_larger_instance_gets_one(fleet: ElasticFleet) -> None:
+    large = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
+    start(fleet, a_pool(tiers=[a_tier(candidateInstanceTypes=[SMALL, large])]), a_job_entry())
+    fleet.apply(BUNDLE, {"jobs": [a_job_entry(requirements={"requiredCapacity": 3})]})
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
+    assert fleet.get(f"node/{fleet.get(JOB).status.node}").spec.instance_type == "m5.xlarge"
+
+
+@pytest.mark.parametrize(
+    ("tier", "limits", "reason"),
+    [({"maxNodes": 1}, {}, "it has 1 of at most 1 nodes"), ({}, {"spendPerHour": 0.15}, "spends 0.1 of at most 0.15")],
+)
+def test_a_dry_run_predicts_with_the_limits_of_the_drain(fleet: ElasticFleet, tier, limits, reason: str) -> None:
+    fleet.apply(POOL, a_pool(tiers=[FIXED]))
+    fleet.join("big", vcpu=4)
+    start(fleet, a_pool(tiers=[FIXED, a_tier(**tier)], limits=limits), *(a_job_entry(name) for name in "abc"))
+    jobs = fleet.preview_drain("big")["jobs"]
+    assert [job["target"] for job in jobs] == ["a new m5.large in tier spot"] * 2 + [None]
+    assert reason in jobs[2]["reason"]
+    drain(fleet, "big")
+    fleet.advance(BOOT_SECONDS + 5)
+    assert [job.status for job in fleet.get("drain/big").status.jobs] == ["migrated", "migrated", "stuck"]
+
+
+def test_a_dry_run_knows_that_a_tier_is_out_of_capacity(fleet: ElasticFleet) -> None:
+    node = start(fleet, a_pool(tiers=[a_tier()]), a_job_entry(requirements=WHOLE))
+    fleet.cloud.full = {ZONES[0]}
+    fleet.apply("bundle/other", a_bundle())
+    (job,) = fleet.preview_drain(node)["jobs"]
+    assert (job["fits"], "InsufficientInstanceCapacity" in job["reason"]) == (False, True)
+
+
+def test_refusals_and_reclaims_are_not_charged_to_the_job(fleet: ElasticFleet) -> None:
+    fleet.cloud.full = set(ZONES[:2])
+    pool = a_pool(tiers=[a_tier(zones=ZONES[:2]), a_tier("od", zones=ZONES[2:])], limits=ONE_PER_HOUR)
+    node = start(fleet, pool, a_job_entry())
+    fleet.exit(JOB, 1)
+    fleet.wait(fleet.is_running, 6)
+    notice = {"deadline": rfc3339(fleet.clock.time + 5), "noticedAt": rfc3339(fleet.clock.time), "source": "person"}
+    fleet.write(lambda tx: interruptions.record(tx, node, notice))
+    fleet.wait(lambda: fleet.is_running() and fleet.get(JOB).status.node != node, BOOT_SECONDS + 10)
+    assert (zones(fleet), fleet.get(JOB).status.machines_at) == ([ZONES[2]] * 2, ())
+
+
+def test_a_job_that_uses_up_its_instances_waits_until_it_is_restarted(fleet: ElasticFleet) -> None:
+    entry = a_job_entry(exclusive=True, singleUse=True)
+    start(fleet, a_pool(tiers=[a_tier()], limits=ONE_PER_HOUR), entry)
+    fleet.write(lambda tx: ledger.block(tx, fleet.get(JOB).status.node, "unhealthy", "test"))
+    fleet.exit(JOB, 1)
+    fleet.restart_server()
+    fleet.advance(40, step=5)
+    message = (
+        "the job has used up 1 instance within an hour, and machinesPerJobPerHour of pool local is 1; "
+        "`rmctl restart b/primary/web` resets the count"
+    )
+    assert (fleet.condition(JOB, "Unschedulable"), len(fleet.cloud.made)) == (("ProvisionedTooOften", message), 1)
+    assert "a new m5.large" not in str(fleet.why(JOB))
+    restart(fleet, JOB)
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
+
+
+def test_a_lost_instance_counts_only_until_it_is_known_to_have_ended(fleet: ElasticFleet) -> None:
+    node = start(fleet, a_pool(tiers=[a_tier(zones=ZONES)], limits=ONE_PER_HOUR), a_job_entry())
+    fleet.disconnect(node)
+    fleet.advance(70, step=5)
+    assert fleet.condition(JOB, "Unschedulable")[0] == "ProvisionedTooOften"
+    fleet.cloud.end(fleet.cloud.standing[0].id, "RECLAIMED")
+    fleet.audit.settle()
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
+
+
+@pytest.mark.parametrize(("code", "cause"), [(NO_PROGRAM, "NoProgram"), (NO_IMAGE, "NoImage")])
+def test_an_image_that_cannot_start_the_job_is_launched_once(fleet: ElasticFleet, code: str, cause: str) -> None:
+    fleet.refusal = lambda _agent, _start: Rejected("no such thing", code)
+    tiers = [a_tier(idleSeconds=400), a_tier("od", zones=ZONES[1:])]
+    fleet.apply(POOL, a_pool(tiers=tiers))
+    fleet.apply(BUNDLE, a_bundle(a_job_entry(image="web:1")))
+    fleet.advance(30, step=5)
+    (node,) = fleet.agents
+    message = (
+        f"no such thing on {node}. No more instances with that machine image are launched for it. "
+        "Fix the job or the tier's `machine`; `rmctl restart b/primary/web` tries again at once"
+    )
+    assert fleet.condition(JOB, "Stalled") == (cause, message)
+    with fleet.store.read() as tx:
+        assert replay(tx, int(fleet.get(JOB).status.decision), fleet.manager.fleet).equal
+    fleet.restart_server()
+    fleet.advance(800, step=10)
+    assert (len(fleet.cloud.made), fleet.cloud.standing, fleet.condition(JOB, "Stalled")) == (1, [], (cause, message))
+    fleet.advance(3600, step=3600)
+    assert len(fleet.cloud.made) == 1 + (code == NO_IMAGE)
+    fleet.refusal = lambda _agent, _start: None
+    tiers[1]["machine"] |= {"setup": "install-the-thing"}
+    fleet.apply(POOL, a_pool(tiers=tiers))
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
+
+
+def test_a_new_instance_that_refuses_for_a_passing_reason_is_tried_again(fleet: ElasticFleet) -> None:
+    fleet.refusal = lambda agent, _start: (
+        Rejected("in use", "JOB_REJECTED_PORT_TAKEN") if len(agent.starts) < 3 else None
+    )
+    fleet.apply(POOL, a_pool(tiers=[a_tier()]))
+    fleet.apply(BUNDLE, a_bundle())
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 15)
+    assert (len(fleet.cloud.made), fleet.get(JOB).status.machines_at) == (1, ())
+
+
+def test_a_drain_launches_an_image_without_the_program_once(fleet: ElasticFleet) -> None:
+    fleet.refusal = lambda agent, _start: Rejected("no such thing", NO_PROGRAM) if agent.machine else None
+    fleet.apply(POOL, a_pool(tiers=[FIXED]))
+    fleet.join("own")
+    start(fleet, a_pool(tiers=[FIXED, a_tier()]), a_job_entry(migrationStrategy="overlap"))
+    drain(fleet, "own")
+    fleet.advance(60, step=5)
+    (job,) = fleet.get("drain/own").status.jobs
+    assert (job.obstacle, len(fleet.cloud.made), fleet.is_running()) == ("NoFit", 1, True)
+    assert "a new instance with the same image, refused the job (no such thing)" in job.reason
+
+
+@pytest.mark.parametrize("how", ["stopped", "cron", "never ready"])
+def test_an_idle_instance_with_a_volume_is_kept_until_the_job_is_deleted(fleet: ElasticFleet, how: str) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier(idleSeconds=20)]))
+    schedule = {"schedule": {"cron": "0 0 1 1 *"}} if how == "cron" else {}
+    fleet.apply(BUNDLE, a_bundle(a_job_entry(**DATABASE, **schedule)))
+    if how == "cron":
+        restart(fleet, JOB)
+    fleet.becomes_ready = how != "never ready"
+    fleet.wait(lambda: fleet.get(JOB).status.phase == "running", BOOT_SECONDS + 2)
+    node = f"node/{fleet.get(JOB).status.node}"
+    if how == "cron":
+        fleet.exit(JOB, 0)
+    else:
+        restart(fleet, JOB, active=False)
+    fleet.restart_server()
+    fleet.advance(60, step=5)
+    name = node.removeprefix("node/")
+    assert len(fleet.cloud.standing) == 1
+    message = f"volumes are keeping 1 idle instance past idleSeconds: {name}. See `rmctl why {node}`"
+    assert fleet.condition(POOL, "Retained") == ("Volumes", message)
+    assert section(fleet, node, "If no job comes") == (
+        "it is kept, because it may hold the only copy of these volumes:",
+        "  data of job/b/primary/web",
+        f"to release it and lose the data, delete these jobs or run `rmctl delete {node}`",
+    )
+    warning = f"terminating {name} deletes the volumes of b/primary/web; --keep-node keeps the instance"
+    assert fleet.preview_drain(name)["warnings"] == [warning]
+    fleet.delete(BUNDLE)
+    fleet.wait(lambda: not fleet.cloud.standing and fleet.condition(POOL, "Retained") is None, 5)
+
+
+def test_short_jobs_reuse_an_idle_former_spare(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier()]))
+    shape = {"instanceType": "m5.large", "region": "eu-central-1"}
+    fleet.apply("template/t", {})
+    fleet.apply("spare-pool/local", {"pool": "local", "targetCount": 1, "shape": shape, "reservedFor": ["t"]})
+    nodes = set()
+    for name in "abc":
+        fleet.advance(BOOT_SECONDS + 2)
+        fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(template="t"), onLaunch="allowSpare"))
+        status = fleet.get(f"job/{name}/primary/web").status
+        with fleet.store.read() as tx:
+            assert replay(tx, int(status.decision), fleet.manager.fleet).equal
+        nodes.add(status.node)
+        fleet.exit(f"job/{name}/primary/web", 0)
+    assert (len(nodes), len(fleet.cloud.made), fleet.condition("spare-pool/local")[0]) == (1, 2, "AtTarget")
+
+
+def test_why_suggests_a_drain_once_the_jobs_of_an_instance_fit_on_the_fixed_tier(fleet: ElasticFleet) -> None:
+    node = start(fleet, a_pool(tiers=[FIXED, a_tier()]), a_job_entry(), a_job_entry("api"))
+    fleet.join("small", vcpu=1)
+    assert section(fleet, f"node/{node}", "To stop paying for it") == ()
+    fleet.join("other", vcpu=1)
+    advice = "its jobs fit on other, small in tier own; a drain moves them and terminates the instance"
+    assert section(fleet, f"node/{node}", "To stop paying for it") == (advice,)
+    assert fleet.why(f"node/{node}").steps == (f"rmctl drain {node}",)
+
+
+def test_a_reservation_says_that_it_launches_nothing_and_uses_a_later_tier(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier(), FIXED]))
+    fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 1000}})
+    message = "the pool has no nodes; no instance is launched for a reservation, but a spare-pool can provide nodes"
+    assert (fleet.condition("reservation/r", "Unschedulable"), fleet.cloud.made) == (("NoFit", message), {})
+    fleet.join("own")
+    assert fleet.condition("reservation/r") == ("Active", "is active on own")

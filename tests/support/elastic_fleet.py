@@ -1,0 +1,310 @@
+"""All controllers on a real store, the AWS SDK against the local EC2 server, and scripted agents, on one clock.
+
+Nothing runs in the background. `advance` moves the clock, and does all the work that becomes due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.http.explain import why
+from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.preview import explain
+from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob
+from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.machines.audit import MachineAudit
+from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
+from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime.manager import Manager
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.devices import Device
+from rmctl.resources.kinds.drain import DrainSpec
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.names import Ref, job_key
+from rmctl.resources.records.agent_report import Driver, Instance, Inventory
+from rmctl.resources.records.effect import Answer, Applied, EffectRecord, Rejected
+from rmctl.store import effects, resources
+from rmctl.store.auth import node_credentials
+from rmctl.store.store import Store
+from tests.simulation.cloud import Made
+from tests.support.agent_facts import hurry
+from tests.support.cloud_sites import Ec2
+from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
+
+BOOT_SECONDS = 10
+ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
+SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096, "pricePerHour": 0.1}
+FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
+SCHEDULING = Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443")
+PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "template")
+DRIVERS = (Driver("process"), Driver("container"))
+
+
+def a_tier(name: str = "spot", **fields: Any) -> Document:
+    return {
+        "name": name,
+        "kind": "aws",
+        "scaleOut": "elastic",
+        "region": REGIONS["aws"],
+        "zones": list(ZONES[:1]),
+        "machine": {"image": "ami-12c6146b", "containers": True},
+        "candidateInstanceTypes": [SMALL],
+        **fields,
+    }
+
+
+def ref_of(name: str) -> Ref:
+    """`node/a`, `bundle/b` or `job/b/primary/web`."""
+    kind, _, rest = name.partition("/")
+    key = job_key(rest) if kind == "job" else None
+    return Ref(kind, key.wire if key else rest, "default") if kind in PROJECT_KINDS else Ref(kind, rest)
+
+
+@dataclass
+class Agent:
+    """Carries out every command immediately."""
+
+    fleet: ElasticFleet
+    name: str
+    token: str
+    inventory: Inventory
+    machine: Made | None = None
+    starts: list[StartJob] = field(default_factory=list)
+    instances: dict[str, Instance] = field(default_factory=dict)
+    reports: int = 0
+
+    def deliver(self, command: Command) -> None:
+        self.fleet.commands.append((self, command))
+
+    def close(self, reason: str) -> None:
+        return
+
+    def obey(self, command: Command) -> Answer:
+        match command:
+            case StartJob():
+                self.starts.append(command)
+                if refusal := self.fleet.refusal(self, command):
+                    return refusal
+                fields = (command.job_uid, command.instance, command.instance_key, self.name, command.attempt)
+                self.instances[command.instance] = Instance(*fields, "starting", job=command.job)
+                self.report(command.instance, **({"state": "prepared"} if command.prepare else self._ready()))
+            case StartPrepared():
+                self.report(command.instance, **self._ready())
+            case StopJob() if command.instance in self.instances:
+                self.report(command.instance, state="exited", signal=15, cause="stopped")
+            case PullImage():
+                return Applied(command.image)
+        return Applied(command.instance)
+
+    def report(self, instance: str, **changes: Any) -> None:
+        self.instances[instance] = replace(self.instances[instance], at=self.fleet.clock.time, **changes)
+        self.reports += 1
+        self.fleet.facts.report(self.name, self.reports, self.instances[instance])
+
+    def _ready(self) -> dict[str, Any]:
+        now = self.fleet.clock.time
+        ready = {"state": "ready", "ready_at": now} if self.fleet.becomes_ready else {"state": "running"}
+        return {"pid": 7, "started_at": now, **ready}
+
+
+class InlineAgentDriver:
+    """The real driver without `post`, so that an effect has its answer when its attempt returns."""
+
+    def __init__(self, driver: AgentDriver) -> None:
+        self.provider, self.creates, self.safe = driver.provider, driver.creates, driver.safe
+        self.observe = driver.observe
+        self.apply: Callable[[EffectRecord], Answer] = driver.apply
+
+
+class InlinePromise:
+    def __init__(self, work: Callable[[], None]) -> None:
+        self._work = work
+
+    def set_result(self, answer: Answer, /) -> None:
+        self._answer = answer
+
+    def result(self, timeout: float | None = None, /) -> Answer:
+        self._work()
+        return self._answer
+
+
+class ElasticFleet:
+    def __init__(self, directory: Path, clouds: Clouds) -> None:
+        self.clock = Ticking()
+        self.site = clouds.doors["aws"].site = Ec2(self.clock)
+        self.cloud = self.site.world
+        self.agents: dict[str, Agent] = {}
+        self.commands: list[tuple[Agent, Command]] = []
+        self.refusal: Callable[[Agent, StartJob], Rejected | None] = lambda _agent, _start: None
+        self.becomes_ready = True
+        self.devices: Mapping[str, tuple[Device, ...]] = {}
+        """What instances report, by instance type."""
+        self._directory, self._client = directory, clouds.client("aws")
+        self._booted: set[str] = set()
+        self._start_server()
+
+    def restart_server(self) -> None:
+        self.store.close()
+        self._start_server()
+        for agent in self.agents.values():
+            self._connect(agent)
+
+    def _start_server(self) -> None:
+        self.store = Store.open(self._directory, self.clock, synchronous="OFF")
+        self._connections = Connections(partial(InlinePromise, self._obey))
+        machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
+        drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]
+        self.audit = MachineAudit(self.store, self.clock, [machines])
+        controllers = {controller.kind: controller for controller in CONTROLLERS}
+        self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=SCHEDULING)
+        self.manager.take_over()
+        self.manager.fleet.hydrate()
+        self.store.add_commit_hook(self.manager.passes)
+        self.facts = AgentFacts(self.store, machine_token=join_token)
+
+    def apply(self, name: str, document: Document) -> None:
+        """Create a resource, or set these fields of its spec."""
+
+        def write(tx: Any) -> None:
+            stored = resources.find(tx, ref_of(name))
+            if stored is None:
+                resources.create(tx, ref_of(name), document)
+            else:
+                resources.replace(tx, stored, document={**stored.document, **document})
+
+        self.write(write)
+
+    def delete(self, name: str) -> None:
+        self.write(lambda tx: resources.request_deletion(tx, resources.get(tx, ref_of(name))))
+
+    def write(self, work: Callable[[Any], object]) -> None:
+        self.store.write(work)
+        self._settle()
+
+    def join(self, name: str, vcpu: int = 2) -> None:
+        """Add a node to the fixed tier."""
+        self.store.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
+        self._connect(Agent(self, name, f"join-{name}", Inventory(vcpu * 1000, vcpu, 4096, drivers=DRIVERS)))
+        self._settle()
+
+    def exit(self, job: str, code: int) -> None:
+        status = self.get(job).status
+        self.agents[status.node].report(status.instance_id, state="exited", code=code, cause="exited", ran_seconds=1.0)
+        self._settle()
+
+    def disconnect(self, node: str) -> None:
+        self._connections.unregister(node, self.agents.pop(node))
+        self.facts.disconnected(node)
+
+    def advance(self, seconds: float, step: float = 1.0) -> None:
+        end = self.clock.time + seconds
+        while self.clock.time < end:
+            self.clock.time = min(self.clock.time + step, end)
+            self.facts.heartbeats(list(self.agents))
+            self._boot_and_end_instances()
+            self._settle()
+
+    def wait(self, condition: Callable[[], object], seconds: float) -> None:
+        """Advance until the condition holds, which has to be within this time."""
+        end = self.clock.time + seconds
+        while not condition():
+            assert self.clock.time < end, {job.name: job.status.conditions for job in self.list("job")}
+            self.advance(1)
+
+    def _boot_and_end_instances(self) -> None:
+        for agent in list(self.agents.values()):
+            if agent.machine is not None and agent.machine.ended:
+                self.disconnect(agent.name)
+        for machine in self.cloud.standing:
+            if (
+                machine.boots
+                and machine.id not in self._booted
+                and self.clock.time >= machine.launched_at + BOOT_SECONDS
+            ):
+                self._booted.add(machine.id)
+                self._connect(self._agent_of(machine))
+
+    def _agent_of(self, machine: Made) -> Agent:
+        name = machine.tags[NODE_TAG]
+        shape = self.get(f"node/{name}").spec.instance.shape
+        devices = self.devices.get(shape.instance_type, ())
+        inventory = Inventory(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib, drivers=DRIVERS)
+        return Agent(self, name, join_token(machine.tags[EFFECT_TAG]), replace(inventory, devices=devices), machine)
+
+    def _connect(self, agent: Agent) -> None:
+        credential = f"the-credential-of-{agent.name}-which-is-long-enough"
+        instances = tuple(instance for instance in agent.instances.values() if instance.alive)
+        hello = Hello(agent.name, "boot", agent.inventory, instances, credential, agent.token, report_seq=agent.reports)
+        welcome = self.facts.hello(hello)
+        assert isinstance(welcome, Welcomed), welcome
+        self.agents[agent.name] = agent
+        self._connections.register(agent.name, agent)
+        hurry(self.facts, agent.name)
+
+    def _obey(self) -> None:
+        while self.commands:
+            agent, command = self.commands.pop(0)
+            self._connections.settle(agent.name, command.effect, agent.obey(command))
+
+    def _settle(self) -> None:
+        for _ in range(200):
+            reconciles, attempts = self.manager.passes.ran, 0
+            for provider, workers in zip(("agents", "aws"), self.manager.effects, strict=True):
+                for claim in self.store.write(
+                    partial(effects.claim, provider=provider, limit=9, token=self.clock.token)
+                ):
+                    workers.run(claim)
+                    attempts += 1
+            if not attempts and reconciles == self.manager.passes.ran:
+                return
+        raise AssertionError("the controllers do not settle")
+
+    def get(self, name: str) -> Any:
+        with self.store.read() as tx:
+            return resources.find(tx, ref_of(name))
+
+    def list(self, kind: str) -> tuple[Any, ...]:
+        with self.store.read() as tx:
+            return resources.list_all(tx, kind)
+
+    def condition(self, name: str, type_: str = "Ready") -> tuple[str, str] | None:
+        """The reason and the message."""
+        condition = conditions.find(self.get(name).status.conditions, type_)
+        return None if condition is None else (condition.reason, condition.message)
+
+    def is_running(self) -> bool:
+        """Whether there are jobs, and all are running their current spec without moving."""
+        jobs = self.list("job")
+        reasons = (conditions.find(job.status.conditions, "Ready") for job in jobs)
+        return bool(jobs) and all(ready is not None and ready.reason == "Running" for ready in reasons)
+
+    def preview_drain(self, node: str) -> Document:
+        with self.store.read() as tx:
+            return preview_drain(tx, [node], DrainSpec(node=node), self.manager.fleet)
+
+    def why(self, name: str) -> why.Reasons:
+        fleet, resource = self.manager.fleet, self.get(name)
+        with self.store.read() as tx:
+            if isinstance(resource, Node):
+                return why.why(tx, resource, None, why.explain_node(tx, resource, partial(preview_drain, fleet=fleet)))
+            return why.why(tx, resource, explain(tx, resource, fleet, 0.0) if isinstance(resource, Job) else None)
+
+
+@contextmanager
+def elastic_fleet(directory: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    fleet = ElasticFleet(directory, clouds)
+    try:
+        yield fleet
+    finally:
+        fleet.store.close()
