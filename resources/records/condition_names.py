@@ -16,7 +16,7 @@ CONDITION_NAMES = frozenset(
     Rebalance Reclaims ReconcileFailed Recovered Recovering Rejections Reloading RemediationHeld RepeatedExit
     ReplacedTooOften ReplacementFailed Replacing ResilienceDegraded RestartCeiling Retained RollingOut RolloutFailed
     RunFailed RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling
-    SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled
-    Undeliverable Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn
+    SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable
+    Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
     """.split()
 )
