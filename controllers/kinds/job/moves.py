@@ -182,7 +182,9 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
     machine = builder.view.node(move.target_node or "").machine
-    error = state.record.error if isinstance(state, StartSent) and delayed and not machine else None
+    if machine:
+        return move_steps.with_fields(builder, reason=f"waits for {move.target_node}: {machine} is being started")
+    error = state.record.error if isinstance(state, StartSent) and delayed else None
     return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
 
 
