@@ -76,6 +76,7 @@ class InterruptionView:
     """The uids of jobs with an instance on the node that has not ended."""
     jobs: Mapping[Ref, Job] = field(default_factory=dict)
     """Those jobs, and the ones that were here in an earlier pass."""
+    holds_volumes: bool = False
 
 
 class InterruptionController:
@@ -86,14 +87,13 @@ class InterruptionController:
 
     def observe(self, resource: Interruption, reader: Reader) -> InterruptionView:
         node = reader.find(Ref("node", resource.name))
-        if not isinstance(node, Node):
-            return InterruptionView()
+        known = {hosted.ref for hosted in resource.status.jobs}
+        if not isinstance(node, Node):  # a terminated node can go before its last jobs were seen to leave
+            return InterruptionView(jobs=_find_jobs(known, reader))
         pool = reader.find(Ref("pool", node.spec.pool))
         drain = reader.find(Ref("drain", resource.name))
         claims = (claim for claim in reader.allocations(node=resource.name) if not claim.service)
         owners = {claim.owner for claim in claims if claim.owner.kind == "job"}
-        known = {hosted.ref for hosted in resource.status.jobs}
-        found = {ref: reader.find(ref) for ref in sorted(owners | known)}
         return InterruptionView(
             node=node,
             pool=pool if isinstance(pool, Pool) else None,
@@ -104,7 +104,8 @@ class InterruptionController:
             blocks=tuple(reader.blocks(resource.name)),
             here=owners,
             living={one.uid for one in reader.instances(node=resource.name) if one.alive},
-            jobs={ref: job for ref, job in found.items() if isinstance(job, Job)},
+            jobs=_find_jobs(owners | known, reader),
+            holds_volumes=_holds_volumes(node, reader),
         )
 
     def decide(self, resource: Interruption, view: InterruptionView, facts: Facts) -> Decision:
@@ -118,11 +119,21 @@ class InterruptionController:
             return _end(resource, view, status, "nodeGone")
         if (
             status.lapses_at is not None
+            and view.node.status.terminate is None
             and now >= status.lapses_at
             and _is_alive(view, _expected_end(resource, status))
         ):
             return _end(resource, view, status, "lapsed")
         return _continue(resource, view, status, rule, now, is_new=is_new)
+
+
+def _find_jobs(refs: Collection[Ref], reader: Reader) -> dict[Ref, Job]:
+    return {ref: job for ref in sorted(refs) if isinstance(job := reader.find(ref), Job)}
+
+
+def _holds_volumes(node: Node, reader: Reader) -> bool:
+    jobs = _find_jobs({claim.owner for claim in reader.allocations(node=node.name)}, reader)
+    return any(job.status.data_node == node.name for job in jobs.values())
 
 
 def drain_end(spec: InterruptionSpec, noticed_at: float) -> float:
@@ -200,7 +211,7 @@ def _continue(
         finalizers=(INTERRUPTION_FINALIZER,),
         blocks=_block(resource, view, closed=rule != "ignore"),
         labels=_label(view, resource.spec.kind),
-        drains=(RequestDrain(resource.name, _drain_spec(resource, status, now)),) if wants_drain else (),
+        drains=(RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else (),
         events=(resource.spec.event(),) if is_new else (),
         sold_out=_avoided(resource, view, now) if wants_drain else (),
         wake=(view.node.ref, *pool) if is_new else (),
@@ -249,7 +260,7 @@ def _summary(drain: Drain | None, known: DrainSummary | None) -> DrainSummary | 
 
 def _next_check(node: Node, status: InterruptionStatus, now: float) -> float | None:
     """A silent machine is checked until it counts as lost; after that its node wakes the interruption."""
-    if node.status.phase in GONE or status.lapses_at is None:
+    if node.status.phase in GONE or status.lapses_at is None or (node.status.terminate and not status.jobs):
         return None
     left = status.lapses_at - now
     drains = status.jobs or (status.drain is not None and status.drain.phase not in DRAIN_ENDS)
@@ -276,14 +287,18 @@ def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
     return condition("Ready", True, "Moved", f"no job is left on {node.name}{tally}")
 
 
-def _drain_spec(resource: Interruption, status: InterruptionStatus, now: float) -> Document:
-    """The machine is kept: its provider takes it away, or it takes jobs again."""
+def _drain_spec(resource: Interruption, view: InterruptionView, status: InterruptionStatus, now: float) -> Document:
+    """A launched instance is terminated, which frees its place in the tier.
+
+    An instance with volumes is left to its provider: if the notice lapses, the data is still there.
+    """
+    terminates = view.node is not None and view.node.spec.provider != "agent" and not view.holds_volumes
     left = drain_end(resource.spec, status.noticed_at or now) - now
     document: Document = {
         "timeoutMs": max(round(left * 1000), 0),
         "force": True,
         "reason": resource.spec.event().message,
-        "whenEmpty": "keep",
+        "whenEmpty": "terminate" if terminates else "keep",
     }
     strategies = resource.spec.strategies
     return {**document, "strategies": dict(strategies)} if strategies else document

@@ -31,11 +31,12 @@ from rmctl.resources.kinds.pool import (
 )
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
-from rmctl.resources.records.machine import SoldOut, TierCost
+from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
 HOUR = 3600.0
+MAX_NAMED_TYPES = 3
 HELD_SECONDS = 60.0
 """How often a pool under the brake is reconciled if nothing wakes it."""
 
@@ -44,10 +45,13 @@ COMING = ("prospective", "booting")
 """Phases of nodes whose machines have yet to come."""
 NO_STOCK = frozenset({"NO_CAPACITY", "SUBNET_FULL", "NOT_OFFERED", "QUOTA", "RECLAIMED"})
 """Codes of refusals that say that a provider has no machine to give."""
+DEGRADED_BY_CODE = {UNREACHABLE: "Unreachable", THROTTLED: "Throttled", BOOT_TIMEOUT: "BootTimeout"}
 DEGRADED = {
+    "TerminateFailed": "is not terminating instances, which may still be billed",
     "BadCredentials": "refuses the credentials of the server",
     "Unreachable": "cannot be reached, or does not answer",
     "Throttled": "limits the calls of the server",
+    "BootTimeout": "launched an instance that did not join",
     "OutOfStock": "has no machines",
 }
 """Reasons of ProviderDegraded, the gravest first."""
@@ -145,10 +149,16 @@ class PoolController:
 
 def _reclaims(pool: Pool, nodes: Iterable[Node], now: float) -> tuple[Reclaim, ...]:
     """The machines that their provider took away within the last hour, also if their nodes were deleted since."""
-    lost = (
-        Reclaim(node=node.name, at=node.status.lost_at) for node in nodes if is_reclaimed(node) and node.status.lost_at
-    )
-    return _within_hour((*pool.status.reclaims, *lost), now)
+    known = {reclaim.node for reclaim in pool.status.reclaims}
+    ends = ((node, _ended_at(node)) for node in nodes if is_reclaimed(node) and node.name not in known)
+    new = (Reclaim(node=node.name, at=at) for node, at in ends if at is not None)
+    return _within_hour((*pool.status.reclaims, *new), now)
+
+
+def _ended_at(node: Node) -> float | None:
+    """When the node was lost, or else when rmctl terminated its instance ahead of the provider."""
+    terminate = node.status.terminate
+    return node.status.lost_at or (None if terminate is None else terminate.issued_at)
 
 
 def _within_hour(notices: Iterable[Notice], now: float) -> tuple[Notice, ...]:
@@ -188,9 +198,18 @@ def _refused_at(refused: BackOff) -> float:
 def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[str, str]:
     """Why clouds do not carry out orders of this pool, by reason of ProviderDegraded, the gravest first."""
     found: dict[str, tuple[str, str]] = {}
+    kinds = {tier.name: tier.kind for tier in pool.spec.tiers}
+    for entry in view.sold_out:
+        if entry.code in DEGRADED_BY_CODE and entry.tier in kinds:
+            found[DEGRADED_BY_CODE[entry.code]] = kinds[entry.tier], entry.reason
+    unterminated = 0
     for node in view.nodes:
         trouble = None if node.status.machine is None else node.status.machine.trouble
-        if trouble is not None:
+        if trouble is not None and node.status.terminate is not None and node.status.provider_id:
+            more = f" and {unterminated} more" if unterminated else ""
+            found["TerminateFailed"] = node.spec.provider, f"{node.status.provider_id}{more}: {trouble.message}"
+            unterminated += 1
+        elif trouble is not None:
             found[trouble.reason] = node.spec.provider, trouble.message
     refusals = {one.name: one.refused.reason for one in tiers if one.refused is not None}
     for tier in pool.spec.tiers:
@@ -328,14 +347,18 @@ def _no_access(closed: Sequence[Tier]) -> str:
 
 
 def _refused(places: Sequence[SoldOut]) -> Iterator[str]:
-    """One text for all places that refuse a type of machine for the same reason."""
-    groups: dict[tuple[str, str, str], list[SoldOut]] = {}
-    for one in places:
-        groups.setdefault((one.tier, one.instance_type, one.reason), []).append(one)
-    for (tier, instance_type, reason), group in groups.items():
-        names = " and ".join(one.place for one in group if one.place)
-        until = rfc3339(float(int(min(one.until for one in group))))
-        yield f"tier {tier} gets no {instance_type}{names and f' in {names}'} until {until}: {reason}"
+    """One text per tier and kind of failure, since a tier may have hundreds of entries."""
+    groups: dict[tuple[str, str], list[SoldOut]] = {}
+    for entry in places:
+        if entry.code != SKIPPED:
+            groups.setdefault((entry.tier, entry.code or entry.reason), []).append(entry)
+    for (tier, _), group in groups.items():
+        types = sorted({entry.instance_type or "instance" for entry in group})
+        what = " or ".join(types) if len(types) <= MAX_NAMED_TYPES else f"instance of {len(types)} types"
+        names = " and ".join(dict.fromkeys(entry.place for entry in group if entry.place))
+        first = min(group, key=lambda entry: entry.until)
+        until = rfc3339(float(int(first.until)))
+        yield f"tier {tier} gets no {what}{names and f' in {names}'} until {until}: {first.reason}"
 
 
 def _tiers(names: Sequence[str]) -> str:

@@ -29,6 +29,7 @@ def upgrade() -> None:
     op.add_column("credentials", sa.Column("parent", sa.Text(), nullable=True))
     op.execute(ADOPT)
     op.add_column("instances", sa.Column("cause", sa.Text(), nullable=True))
+    op.add_column("sold_out", sa.Column("wasted_seconds", sa.Double(), nullable=True))
     op.add_column("generations", sa.Column("guard", sa.Text(), nullable=True))
     op.add_column("generations", sa.Column("images", sa.Text(), nullable=True))
     op.create_table(

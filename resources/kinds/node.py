@@ -175,7 +175,7 @@ class NicStatus(Frozen):
 class Trouble(Frozen):
     """Why a provider is not launching or terminating an instance."""
 
-    reason: Literal["BadCredentials", "Unreachable", "Throttled"]
+    reason: Literal["BadCredentials", "Unreachable", "Throttled", "TerminateFailed"]
     """The class of the error."""
     message: str
     """The provider's last error message."""

@@ -10,6 +10,8 @@ from rmctl.resources.devices import Device
 
 PLANNED = "planned/"
 """Begins the ids of devices of a machine that has not reported its own yet."""
+UNREACHABLE, THROTTLED, BOOT_TIMEOUT, SKIPPED = "UNREACHABLE", "THROTTLED", "BOOT_TIMEOUT", "SKIPPED"
+"""The codes of back-offs that do not follow from a refusal."""
 
 
 def planned_gpus(models: Sequence[str]) -> tuple[Device, ...]:
@@ -65,4 +67,6 @@ class SoldOut:
     """Unix seconds."""
     reason: str = ""
     code: str = ""
-    """That of the refused order."""
+    """That of the failed launch."""
+    wasted_seconds: float = 0.0
+    """How long that launch took to fail."""

@@ -385,6 +385,7 @@ sold_out = Table(
     Column("until", Double, nullable=False),
     Column("reason", Text, nullable=False),
     Column("code", Text),
+    Column("wasted_seconds", Double),
 )
 pool_usage = Table(
     "pool_usage",

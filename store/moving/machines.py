@@ -14,7 +14,7 @@ from rmctl.resources.resource import Resource
 from rmctl.store import effects, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.statements import prepared
-from rmctl.store.db.tables import machines, sold_out
+from rmctl.store.db.tables import machines, node_facts, sold_out
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 
@@ -38,6 +38,9 @@ _costs = prepared(
     .where(machines.c.pool == bindparam("pool"))
     .group_by(machines.c.tier)
 )
+_unconnected = prepared(
+    select(machines.c.node).where(machines.c.node.not_in(select(node_facts.c.node))).order_by(machines.c.node)
+)
 _sold_out = prepared(
     select(sold_out)
     .where(sold_out.c.pool == bindparam("pool"), sold_out.c.until > bindparam("now"))
@@ -47,7 +50,7 @@ _put = insert(sold_out)
 _put_sold_out = prepared(
     _put.on_conflict_do_update(
         index_elements=["pool", "tier", "instance_type", "place"],
-        set_={"until": _put.excluded.until, "reason": _put.excluded.reason, "code": _put.excluded.code},
+        set_={name: _put.excluded[name] for name in ("until", "reason", "code", "wasted_seconds")},
     )
 )
 _past = prepared(delete(sold_out).where(sold_out.c.until <= bindparam("now")))
@@ -102,6 +105,11 @@ def costs(tx: Tx, pool: str) -> dict[str, TierCost]:
     return {row.tier: TierCost(row.per_hour, row.unpriced) for row in tx.execute(_costs, {"pool": pool})}
 
 
+def list_unconnected(tx: Tx) -> tuple[str, ...]:
+    """The names of the launched nodes whose agents have never connected."""
+    return tuple(row.node for row in tx.execute(_unconnected))
+
+
 def avoid(tx: Tx, place: SoldOut) -> None:
     """Remember for some time that a place has no machine of this type."""
     tx.write(_past, {"now": tx.now})
@@ -113,4 +121,5 @@ def sold_out_places(tx: Tx, pool: str) -> tuple[SoldOut, ...]:
 
 
 def _place_of(row: Any) -> SoldOut:
-    return SoldOut(row.pool, row.tier, row.instance_type, row.place, row.until, row.reason, row.code or "")
+    where = (row.pool, row.tier, row.instance_type, row.place)
+    return SoldOut(*where, row.until, row.reason, row.code or "", row.wasted_seconds or 0.0)

@@ -91,8 +91,7 @@ def test_a_refusal_counts_only_when_no_earlier_call_can_succeed(stage: Stage) ->
     stage.attempt()
     stage.clock.time = stage.found().available_at
     stage.attempt()
-    assert stage.found().state == "indeterminate"
-    assert "an earlier call may still succeed for" in (stage.found().error or "")
+    assert (stage.found().state, stage.found().code) == ("indeterminate", "NO_CAPACITY")
     assert (stage.finish().state, len(stage.world.made)) == ("applied", 1)
 
 
@@ -235,13 +234,20 @@ def test_an_order_of_the_released_kind_ends_the_machines_of_its_node(stage: Stag
 
 
 @pytest.mark.parametrize("stage", ["simulated", "aws"], indirect=True)
-def test_a_protected_machine_is_refused_and_stands(stage: Stage) -> None:
+def test_a_protected_machine_is_terminated_once_its_protection_is_lifted(stage: Stage) -> None:
     stage.launch()
     machine = stage.finish().external_ref or ""
     stage.world.standing[0].protected = True
     stage.order(terminate_effect(stage.provider, 1, "m1", machine))
-    end = stage.finish("terminate/1")
-    assert (end.state, end.code, len(stage.world.standing)) == ("rejected", "PROTECTED", 1)
+    delays = []
+    for _ in range(8):
+        stage.attempt()
+        end = stage.found("terminate/1")
+        delays.append(end.available_at - stage.clock.time)
+        stage.clock.time = end.available_at
+    assert (end.state, end.code, delays) == ("pending", "PROTECTED", [5, 10, 20, 40, 80, 160, 300, 300])
+    stage.world.standing[0].protected = False
+    assert (stage.finish("terminate/1").state, stage.world.standing) == ("applied", [])
 
 
 def test_a_list_has_every_page_and_only_this_fleet(stage: Stage) -> None:

@@ -5,18 +5,23 @@ from __future__ import annotations
 from typing import Any
 
 from rmctl.controllers.instance_description import description_of
+from rmctl.controllers.machine_effects import CONSOLE_EVENT
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool, Tier
+from rmctl.resources.kinds.pool import BackOff, Pool, Tier
 from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_price
+from rmctl.resources.records.machine import BOOT_TIMEOUT
 from rmctl.resources.resource import Resource
-from rmctl.store import effects, nodes, resources
+from rmctl.store import effects, events, nodes, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.moving import machines
 
 Row = tuple[str, ...]
 LAUNCH = "RunMachine"
+MAX_BACKOFF_ROWS = 12
+MAX_NAMED_TYPES = 3
 
 
 def awaited(tx: Tx, job: Resource[Any, Any]) -> Node | None:
@@ -53,8 +58,10 @@ def steps(tx: Tx, node: Node) -> tuple[Row, ...]:
 def deadlines(tx: Tx, node: Node) -> tuple[str, ...]:
     """The consequence if the machine does not come."""
     known, tier = node.status.machine, _tier(tx, node)
-    if known is None or tier is None:
+    if known is None or tier is None or node.status.terminate is not None:
         return ()
+    if known.problem and known.booting_since is None:
+        return ("the launch is not sent again; if an instance appears anyway, it is terminated",)
     late_at = known.ordered_at + tier.provision_timeout_seconds
     ends_at = known.ordered_at + tier.startup_grace_seconds
     moves = f"in {format_duration(int(late_at - tx.now))} its jobs get other places" if late_at > tx.now else ""
@@ -87,12 +94,42 @@ def tiers(pool: Pool) -> tuple[Row, ...]:
 
 
 def refused(pool: Pool) -> tuple[Row, ...]:
-    """The types of machines that are avoided in a place: type, place, until when, and why."""
-    return tuple(
-        (place.instance_type, place.zone, f"until {rfc3339(float(int(place.until)))}", place.reason)
-        for tier in pool.status.tiers
-        for place in tier.backoff
-    )
+    """The back-offs, grouped by tier, place and reason: types, place, until when, and why."""
+    groups: dict[tuple[str, str, str], list[BackOff]] = {}
+    for tier in pool.status.tiers:
+        for entry in tier.backoff:
+            groups.setdefault((tier.name, entry.zone, entry.reason), []).append(entry)
+    rows: list[Row] = []
+    for (name, place, reason), group in groups.items():
+        until = rfc3339(float(int(min(entry.until for entry in group))))
+        rows.append((_types(name, group), place, f"until {until}", reason))
+    more = [(f"and {len(rows) - MAX_BACKOFF_ROWS} more",)] if len(rows) > MAX_BACKOFF_ROWS else []
+    return (*rows[:MAX_BACKOFF_ROWS], *more)
+
+
+def refused_for(tx: Tx, job: Resource[Any, Any]) -> tuple[Row, ...]:
+    pool = resources.find(tx, Ref("pool", job.spec.pool))
+    return refused(pool) if isinstance(pool, Pool) else ()
+
+
+def console(tx: Tx, pool_name: str, node: Node | None = None) -> tuple[str, tuple[str, ...]]:
+    """A title and the last console lines of this node, or else of an instance whose tier is avoided because of it."""
+    pool = resources.find(tx, Ref("pool", pool_name))
+    timed_out = {entry.tier for entry in machines.sold_out_places(tx, pool_name) if entry.code == BOOT_TIMEOUT}
+    if pool is None or not (timed_out or node):
+        return "", ()
+    captures = [event.payload for event in events.list_for(tx, uid=pool.uid) if event.type == CONSOLE_EVENT]
+    own = (capture for capture in captures if node is not None and capture["node"] == node.name)
+    capture = next(own, None) or next((capture for capture in captures if capture["tier"] in timed_out), None)
+    if capture is None:
+        return "", ()
+    return f"Console of {capture['node']}, whose agent did not connect", tuple(f"| {text}" for text in capture["lines"])
+
+
+def _types(tier: str, entries: list[BackOff]) -> str:
+    names = [entry.instance_type or f"tier {tier}" for entry in entries]
+    more = f" and {len(names) - MAX_NAMED_TYPES} more" if len(names) > MAX_NAMED_TYPES else ""
+    return ", ".join(names[:MAX_NAMED_TYPES]) + more
 
 
 def _tier(tx: Tx, node: Node) -> Tier | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from rmctl.api.http.explain import machines
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, shown
@@ -33,8 +34,10 @@ def of_job(tx: Tx, job: Job) -> tuple[str, ...]:
     match ready.reason if ready else "":
         case "NoFit" if job.spec.node_service:
             return (f"rmctl why node/{job.spec.node}",)
+        case "NoFit" if machines.refused_for(tx, job):
+            return (f"rmctl describe pool/{job.spec.pool}",)
         case "NoFit" if not _has_nodes(tx, job.spec.pool):
-            return (f"rmctl node join NAME --pool {job.spec.pool}",)
+            return (_enlarge(tx, job.spec.pool),)
         case "Provisioning" if job.status.node:
             return (f"rmctl get node/{job.status.node} -w",)
         case "NoFit" | "Provisioning":
@@ -76,7 +79,7 @@ def _reason(job: Stored) -> str:
 def _enlarge(tx: Tx, name: str) -> str:
     """A pool of registered machines has room for more jobs only once another machine joins."""
     pool = resources.find(tx, Ref("pool", name))
-    fixed = pool is not None and all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
+    fixed = pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
     return f"rmctl node join NAME --pool {name}" if fixed else f"rmctl edit pool/{name}"
 
 

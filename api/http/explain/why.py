@@ -80,7 +80,7 @@ def why(tx: Tx, resource: Stored, explanation: Explanation | None, known: Findin
     """`explanation` is the placer's, for a pending job. A caller that has the findings passes them as `known`."""
     evidence, steps = known or BY_KIND.get(resource.ref.kind, _other)(tx, resource)
     if explanation is not None and explanation.command and next_steps.has_no_place(resource):
-        steps = (explanation.command,)
+        steps = steps if machines.refused_for(tx, resource) else (explanation.command,)
     waiting = _waiting(explanation, helps=not next_steps.has_no_program(resource)) if explanation is not None else ()
     line = summary.sentence(to_wire(resource), now=tx.now)
     news = "" if explanation is None or explanation.sentence.rstrip(".") in line else explanation.sentence
@@ -119,6 +119,10 @@ def _job(tx: Tx, job: Job) -> tuple[list[Section], tuple[str, ...]]:
     awaited = machines.awaited(tx, job)
     if awaited is not None:
         sections += _machine(tx, awaited)
+    elif next_steps.has_no_place(job):
+        sections += [Section(*machines.console(tx, job.spec.pool))]
+    if awaited is not None or next_steps.has_no_place(job):
+        sections += [Section("Refused by the cloud", machines.refused_for(tx, job))]
     if job.status.schedule is not None:
         sections += [Section("Last runs", tuple(map(_run, job.status.schedule.runs[:LAST_RUNS])))]
     if exited:
@@ -137,6 +141,7 @@ def _machine(tx: Tx, node: Node) -> list[Section]:
     return [
         Section("Machine", machines.steps(tx, node)),
         Section("If it does not come", machines.deadlines(tx, node)),
+        Section(*machines.console(tx, node.spec.pool, node)),
     ]
 
 
@@ -229,7 +234,8 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
 def _pool(tx: Tx, pool: Pool) -> tuple[list[Section], tuple[str, ...]]:
     members = [node for node in resources.list_all(tx, "node") if node.spec.pool == pool.name]
     jobs = resources.pending_jobs(tx, pool.name)
-    return explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)))
+    sections, steps = explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)))
+    return [*sections, Section(*machines.console(tx, pool.name))], steps
 
 
 def explain_pool(pool: Pool, members: tuple[Row, ...], jobs: tuple[Row, ...]) -> Findings:
@@ -242,7 +248,7 @@ def explain_pool(pool: Pool, members: tuple[Row, ...], jobs: tuple[Row, ...]) ->
     ]
     if jobs:
         return sections, (f"rmctl why {jobs[0][0]}",)
-    if not members:
+    if not members and pool.spec.elastic_tier is None:
         return sections, (f"rmctl node join NAME --pool {pool.name}",)
     return sections, (f"rmctl describe {pool.ref}",)
 

@@ -6,18 +6,32 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from rmctl.controllers.kinds.node import capacity, health, images, interrupted, lifecycle, machine, schedulable
+from rmctl.controllers.kinds.node import (
+    backoff,
+    capacity,
+    health,
+    idleness,
+    images,
+    interrupted,
+    launch,
+    lifecycle,
+    machine,
+    schedulable,
+    termination,
+)
+from rmctl.controllers.machine_effects import LAUNCH_KEY
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts, Vacant
 from rmctl.controllers.service_nodes import is_there, selects
+from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.controllers.warmth import warmth
 from rmctl.resources.conditions import condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
-from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, NoSchedule, SpareStatus, Terminate
+from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, NoSchedule, SpareStatus
 from rmctl.resources.kinds.node_service import PROJECT, SERVICES_FINALIZER, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool
 from rmctl.resources.names import Ref, people
@@ -55,6 +69,8 @@ class NodeView:
     """The address to which the agents of new machines connect."""
     region: str = ""
     """Where its machine is started if the node names no region."""
+    supply: Supply = NO_SUPPLY
+    """Only read until the agent of a launched instance connects."""
     kept_seconds: float = 3600.0
     """How long the machine of a lost node is kept: it may come back."""
     drain: Drain | None = None
@@ -79,6 +95,7 @@ class NodeController:
         rules = pool.spec.health if isinstance(pool, Pool) else Health()
         drain = reader.find(Ref("drain", resource.name))
         services = {job_name_on(one.name, resource.name): one for one in reader.node_services()}
+        is_launching = machine.is_ordered(resource) and facts is None
         return NodeView(
             facts=facts,
             allocations=allocations,
@@ -93,6 +110,7 @@ class NodeController:
             images=() if resource.spec.spare is None else reader.images_of(resource.spec.spare.warm_for),
             agents=reader.scheduling().agents,
             region=reader.scheduling().regions.get(resource.spec.provider, ""),
+            supply=Supply.of(reader, resource.spec.pool) if is_launching else NO_SUPPLY,
             kept_seconds=reader.scheduling().keep_lost_seconds,
             drain=drain if isinstance(drain, Drain) else None,
             interruption=interrupted.find_interruption(resource, reader),
@@ -107,37 +125,33 @@ class NodeController:
         life = lifecycle.assess_liveness(
             node, view.facts, rules, view.silence, started=view.server_started_at, now=facts.now
         )
-        life = lifecycle.give_up(
-            *(node, life, facts.now),
-            terminated=machine.is_terminated(view.effects),
-            served=len(claims) < len(view.allocations),
-        )
+        terminated_at = machine.terminated_at(view.effects)
+        life = lifecycle.give_up(node, life, facts.now, terminated_at=terminated_at, occupied=bool(view.allocations))
         awaited = None
         if machine.is_ordered(node) and view.facts is None:
-            awaited = machine.assess(node, view.effects, rules, view.agents, view.region, facts.now)
+            awaited = launch.assess(node, _launch_view(view), facts.now)
             life = lifecycle.Liveness(awaited.phase, next_check=awaited.next_check)
         health_rules = Health() if rules is None else rules.health
         state = health.assess_health(node, view.health, health_rules, facts.now)
         single_use_job = lifecycle.single_use_job(node, view.single_use)
-        terminate = lifecycle.termination_request(node, single_use_job, claims, facts.now) or lifecycle.drained_request(
-            node, view.drain, claims, facts.now
+        reclaimed = view.interruption is not None or machine.is_refused(view.effects)
+        terminate = (
+            lifecycle.termination_request(node, single_use_job, claims, facts.now)
+            or lifecycle.drained_request(node, view.drain, claims, facts.now)
+            or (None if awaited is None else awaited.terminate)
+            or termination.after_loss(node, life.lost_at, claims, view.kept_seconds, facts.now, reclaimed=reclaimed)
+            or termination.after_deletion(node, facts.now)
         )
-        if terminate is None and awaited is not None:
-            terminate = awaited.terminate
-        if terminate is None:
-            reclaimed = view.interruption is not None or machine.is_refused(view.effects)
-            terminate = machine.lost_request(
-                node, life.lost_at, claims, view.kept_seconds, facts.now, reclaimed=reclaimed
-            )
-        if terminate is None and machine.is_ordered(node) and node.deleting:
-            terminate = Terminate(issued_at=facts.now, reason="deleted")
         ends_jobs = view.drain is not None and view.drain.ends_jobs(facts.now)
         waits_for_jobs = bool(claims) and (terminate is not None or life.phase == "terminated")
         if waits_for_jobs and not ends_jobs:
             terminate = node.status.terminate
         provider_id = machine.provider_id(view.effects) or node.status.provider_id
-        taken = bool(claims) or terminate is not None or machine.is_held_by(view.drain, view.blocks)
-        idle_since, idle = machine.idleness(node, rules, facts.now, unused=life.phase == "running" and not taken)
+        taken = bool(claims) or terminate is not None or idleness.is_held_by(view.drain, view.blocks)
+        idle_since = idleness.idle_since(node, facts.now, unused=life.phase == "running" and not taken)
+        idle_until = idleness.expires_at(node, rules, idle_since)
+        idle = idle_until is not None and facts.now >= idle_until
+        kept_until = life.lost_at + view.kept_seconds if life.lost_at and machine.is_ordered(node) else None
         reasons = schedulable.unschedulable_reasons(
             node,
             view.facts,
@@ -161,7 +175,9 @@ class NodeController:
             observed_generation=node.generation,
             phase=life.phase,
             provider_id=provider_id,
-            machine=machine.with_trouble(node.status.machine if awaited is None else awaited.status, view.effects),
+            machine=machine.with_trouble(
+                node, node.status.machine if awaited is None else awaited.status, view.effects
+            ),
             idle_since=idle_since,
             address=None if view.facts is None else view.facts.inventory.address or None,
             zone=node.spec.zone or (None if view.facts is None else view.facts.inventory.zone or None),
@@ -192,7 +208,7 @@ class NodeController:
             given_up=life.given_up,
         )
         ready = lifecycle.ready_condition(node, life, view.silence, view.facts)
-        if awaited is not None and awaited.ready is not None:
+        if awaited is not None:
             ready = awaited.ready
         devices_state = health.devices_condition(node, devices, recovering)
         if ready.status == "True":
@@ -212,7 +228,8 @@ class NodeController:
             life.phase != node.status.phase
             or life.given_up != node.status.given_up
             or status.machine != node.status.machine
-            or (bool(claims) and terminate != node.status.terminate)
+            or (terminate != node.status.terminate and (bool(claims) or view.interruption is not None))
+            or (terminated_at is not None and bool(view.allocations))
         )
         gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
         ended = gone and (terminate is not None or life.phase == "terminated")
@@ -221,10 +238,14 @@ class NodeController:
             rooms=capacity.rooms(node, view.facts, devices),
             blocks=schedulable.block_changes(reasons, view.blocks, node.name),
             guards=(Vacant(node.name),) if (terminate != node.status.terminate and not ends_jobs) or ended else (),
-            effects=(*machine.orders(node, awaited, terminate, provider_id), *prefetch.effects),
-            cancel=prefetch.cancel,
-            sold_out=_avoided(node, view, devices, facts.now) if awaited is None else awaited.sold_out,
-            drains=machine.drains(node, view.drain, claims, idle=idle),
+            effects=(
+                *(() if awaited is None else awaited.effects),
+                *termination.effects(node, terminate, provider_id, view.effects),
+                *prefetch.effects,
+            ),
+            cancel=(*(() if awaited is None else awaited.cancel), *prefetch.cancel),
+            sold_out=_avoided(node, view, devices, facts.now) if awaited is None else awaited.backoffs,
+            drains=termination.drains(node, view.drain, claims, idle=idle),
             finalizers=() if ended else _finalizers(node, view.allocations),
             remove=ended,
             events=(
@@ -247,12 +268,24 @@ class NodeController:
                     device_check,
                     booking_change,
                     prefetch.next_check,
-                    machine.next_check(node, rules, idle_since, life.lost_at, view.kept_seconds, facts.now),
-                    facts.now + machine.JOBS_SECONDS if waits_for_jobs else None,
+                    *(at for at in (idle_until, kept_until) if at is not None and at > facts.now),
+                    facts.now + termination.JOB_CHECK_SECONDS if waits_for_jobs else None,
                 ),
                 facts.now,
             ),
         )
+
+
+def _launch_view(view: NodeView) -> launch.LaunchView:
+    return launch.LaunchView(
+        pool=None if view.pool is None else view.pool.spec,
+        effect=view.effects.get(LAUNCH_KEY),
+        agents=view.agents,
+        default_region=view.region,
+        supply=view.supply,
+        has_claims=bool(view.allocations),
+        server_started_at=view.server_started_at,
+    )
 
 
 def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
@@ -267,8 +300,8 @@ def _avoided(node: Node, view: NodeView, devices: Sequence[Device], now: float) 
     if view.facts is None:
         return ()
     shape = machine.shape_of(node, None if view.pool is None else view.pool.spec)
-    too_small = machine.overstated(node, shape, view.allocations, view.facts.inventory, now)
-    return too_small + machine.lacking(node, view.devices, devices, now)
+    too_small = backoff.after_overstatement(node, shape, view.allocations, view.facts.inventory, now)
+    return too_small + backoff.after_missing_gpus(node, view.devices, devices, now)
 
 
 def _has_effects(node: Node) -> bool:
@@ -363,8 +396,9 @@ def _status_events(node: Node, status: NodeStatus) -> Iterator[Event]:
     if now is not None and (before is None or now.message != before.message):
         failed = now.status == "True"
         yield Event("DevicesUnhealthy" if failed else "DevicesHealthy", now.message, "Warning" if failed else "Normal")
-    if status.terminate is not None and previous.terminate is None and machine.is_ended_here(node, status.terminate):
-        yield Event("NodeTerminated", status.terminate.reason)
+    terminate = status.terminate
+    if terminate is not None and previous.terminate is None and termination.is_own_decision(node, terminate):
+        yield Event("NodeTerminated", terminate.reason)
     if status.released and not previous.released:
         yield Event("NodeReleased", "is empty and kept: it registered itself")
 
@@ -379,6 +413,8 @@ def _phase_events(node: Node, life: lifecycle.Liveness) -> tuple[Event, ...]:
             return (Event("NodeStarting", "its machine boots"),)
         case "silent":
             return (Event("NodeStopping", "is silent: no heartbeat", "Warning"),)
+        case "lost" if life.terminated:
+            return (Event("NodeStopped", "its instance has been terminated"),)
         case "lost":
             return (Event("NodeStopped", "is lost: no heartbeat", "Warning"),)
         case _:

@@ -53,6 +53,7 @@ class Liveness:
     next_check: float | None = None
     lost_after: float = 0.0
     """Seconds without a heartbeat after which the node counts as lost."""
+    terminated: bool = False
 
 
 def assess_liveness(
@@ -94,16 +95,15 @@ def assess_liveness(
     return Liveness("lost", since, now, given_up=given_up)
 
 
-def give_up(node: Node, life: Liveness, now: float, *, terminated: bool, served: bool) -> Liveness:
-    """Give up a lost node whose machine was terminated, and one that only waits for its node services to end.
+def give_up(node: Node, life: Liveness, now: float, *, terminated_at: float | None, occupied: bool) -> Liveness:
+    """Free the jobs of a terminated instance immediately, and the node services of a silent node that is deleted.
 
-    These have ended with a terminated machine, and nobody waits for those on a silent node that is deleted. Nothing
-    else can be on a deleted node that registered itself.
+    An agent that is heard after the termination is shutting down. Its jobs wait for it only while it stays connected.
     """
-    if life.phase == "lost" and terminated:
-        return replace(life, given_up=True)
-    deleted = node.deleting and node.spec.provider == "agent" and life.phase in ("silent", "lost")
-    if deleted or (terminated and served):
+    if terminated_at is not None and (occupied or life.phase == "lost"):
+        lost_at, silent_since = node.status.lost_at or now, life.silent_since or terminated_at
+        return Liveness("lost", silent_since, lost_at, given_up=True, next_check=life.next_check, terminated=True)
+    if node.deleting and node.spec.provider == "agent" and life.phase in ("silent", "lost"):
         return replace(life, phase="lost", lost_at=life.lost_at or now, given_up=True)
     return life
 
@@ -130,6 +130,8 @@ def ready_condition(node: Node, life: Liveness, silence: Silence, facts: NodeFac
         case "silent":
             message = f"is silent; counts as lost after {format_duration(life.lost_after)} without a heartbeat"
             return condition("Ready", None, "Silent", message)
+        case "lost" if life.terminated:
+            return condition("Ready", False, "Lost", "its instance has been terminated")
         case "lost" if life.given_up:
             return condition("Ready", False, "Lost", "is lost, and was given up")
         case "lost":

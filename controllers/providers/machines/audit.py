@@ -15,17 +15,18 @@ from typing import Any, Literal
 
 import structlog
 
+from rmctl.controllers.machine_effects import LAUNCH_KEY, last_termination
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine, MachineRequest, launch_effect
+from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, record_end
 from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import InstanceShape, Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
 from rmctl.resources.resource import Resource
-from rmctl.store import effects, events, nodes, pauses, resources
+from rmctl.store import effects, events, nodes, pauses, queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
@@ -35,8 +36,6 @@ from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.machines")
 EVERY_SECONDS = 300.0
-ORDER, END = "run/1", "terminate/1"
-"""Keys of the effects that launch and terminate the machine of a node."""
 
 
 @dataclass(frozen=True)
@@ -56,10 +55,11 @@ class Difference:
     - orphan: a machine of this fleet has no node
     - ended: a node waits for a machine that does not exist any more
     - foreign: a machine belongs to another fleet
+    - unterminated: an instance still exists although its termination was requested
     - unlisted: the provider could not be asked
     """
 
-    kind: Literal["orphan", "ended", "foreign", "unlisted"]
+    kind: Literal["orphan", "ended", "foreign", "unterminated", "unlisted"]
     node: str
     message: str
     machine: Machine | None = None
@@ -70,7 +70,10 @@ class Difference:
 
 
 class MachineAudit:
-    """Compares by itself every few minutes, and whenever it is asked to. The server starts and stops it."""
+    """Compares by itself every few minutes, and whenever it is asked to. In between it polls booting instances.
+
+    The server starts and stops it.
+    """
 
     def __init__(
         self,
@@ -85,6 +88,7 @@ class MachineAudit:
         self._drivers = drivers
         self._every_seconds = every_seconds
         self._patience = RetryingWriter(store, environment)
+        self._booting = BootWatch(store, self._patience, drivers)
         self._signal = environment.signal()
         self._stopping = False
         self._task: Task | None = None
@@ -129,12 +133,16 @@ class MachineAudit:
         return tuple(found)
 
     def _run(self) -> None:
+        requested, settle_at = True, 0.0
         while not self._stopping:
-            self._signal.clear()
             with suppress(Failed):  # only after `stop`
-                self.settle()
+                if requested or self._environment.monotonic() >= settle_at:
+                    self._signal.clear()
+                    settle_at = self._environment.monotonic() + self._every_seconds
+                    self.settle()
+                self._booting.poll()
             if not self._stopping:
-                self._signal.wait(self._every_seconds)
+                requested = self._signal.wait(min(POLL_SECONDS, self._every_seconds))
 
     def _list(self) -> list[Region]:
         """Before the records are read: a machine is on record before it is launched."""
@@ -162,6 +170,7 @@ def _listed(driver: MachineDriver, name: str) -> Region:
 
 def differences(tx: Tx, region: Region) -> Iterator[Difference]:
     """What the provider and the store disagree about, in one region."""
+    yield from _unterminated(tx, region)
     if region.machines is None:
         yield Difference("unlisted", "", f"{region.driver.provider} {region.name}: not compared: {region.problem}")
         return
@@ -175,12 +184,27 @@ def differences(tx: Tx, region: Region) -> Iterator[Difference]:
             yield Difference(
                 "orphan", machine.node, f"{machine.provider_id} was launched by this server and has no node", machine
             )
-    states = {one.provider_id: one.state for one in region.machines}
+    listed = {machine.provider_id: machine for machine in region.machines}
+    states = {provider_id: machine.state for provider_id, machine in listed.items()}
     for node in resources.list_all(tx, "node"):
         if node.spec.provider == region.driver.provider:
             gone = _ended_machine(tx, node, states, region.driver.settle_seconds)
             if gone and gone.startswith(f"{region.name}/"):
-                yield Difference("ended", node.name, f"its machine {gone} does not exist any more")
+                yield Difference("ended", node.name, f"its machine {gone} does not exist any more", listed.get(gone))
+
+
+def _unterminated(tx: Tx, region: Region) -> Iterator[Difference]:
+    """Failed terminations. If the region cannot be listed, their instances may well be running."""
+    running = None if region.machines is None else {one.provider_id for one in region.machines if one.stands}
+    for node in resources.list_all(tx, "node"):
+        provider_id = node.status.provider_id or ""
+        is_here = node.spec.provider == region.driver.provider and provider_id.startswith(f"{region.name}/")
+        termination = last_termination(effects.list_of(tx, node.uid)) if is_here and node.status.terminate else None
+        if termination is None or not termination.error:
+            continue
+        if running is None or provider_id in running or termination.state == "rejected":
+            message = f"{provider_id} has not been terminated, and may still be billed: {termination.error}"
+            yield Difference("unterminated", node.name, message)
 
 
 def _is_orphan(tx: Tx, machine: Machine, settle_seconds: float) -> bool:
@@ -189,7 +213,7 @@ def _is_orphan(tx: Tx, machine: Machine, settle_seconds: float) -> bool:
     order = effects.find(tx, uid, key)
     if resources.by_uid(tx, uid) is not None:
         return order is not None and order.state == "applied" and not _is_known(tx, machine)
-    ended = effects.find(tx, uid, END)
+    ended = last_termination(effects.list_of(tx, uid))
     lately = ended is not None and (ended.completed_at or tx.now) + settle_seconds > tx.now
     return not lately and not _is_known(tx, machine)
 
@@ -201,7 +225,7 @@ def _is_known(tx: Tx, machine: Machine) -> bool:
 
 
 def _launched(tx: Tx, node: Resource[Any, Any]) -> str | None:
-    order = effects.find(tx, node.uid, ORDER)
+    order = effects.find(tx, node.uid, LAUNCH_KEY)
     return None if order is None or order.state != "applied" else order.external_ref
 
 
@@ -210,8 +234,8 @@ def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], 
 
     `states` are those of the listed machines.
     """
-    order, facts = effects.find(tx, node.uid, ORDER), nodes.facts(tx, node.name)
-    if order is None or order.state != "applied" or effects.find(tx, node.uid, END) is not None:
+    order, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
+    if order is None or order.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
         return None
     if (facts is not None and facts.connected) or ENDED_ANNOTATION in node.annotations:
         return None
@@ -227,10 +251,10 @@ def _settle(tx: Tx, region: Region) -> list[Finding]:
             name = _adopt(tx, region, one.machine)
             found.append(Finding(one.kind, name, f"{one.message}: adopted as node/{name}"))
         elif one.kind == "ended":
-            node = resources.get(tx, Ref("node", one.node))
-            since = {**node.annotations, ENDED_ANNOTATION: rfc3339(tx.now)}
-            resources.replace(tx, node, annotations=since)
-            events.add(tx, node.ref, node.uid, Event("MachineEnded", one.message, "Warning"))
+            record_end(tx, resources.get(tx, Ref("node", one.node)), one.message, one.machine)
+            found.append(one.finding)
+        elif one.kind == "unterminated":
+            queue.enqueue(tx, Ref("node", one.node))  # nothing else revisits one that an earlier release left rejected
             found.append(one.finding)
         else:
             found.append(one.finding)

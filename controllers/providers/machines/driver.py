@@ -41,11 +41,22 @@ SETTLE_SECONDS = 300.0
 """The longest that a call can take effect after its answer was lost, and its machine be missing in lists."""
 TOKEN_SECONDS = 23 * 3600.0
 """How long providers surely recognise a repeated request. OCI promises 24 hours after the first one."""
-LATER_SECONDS, PEOPLE_SECONDS = 10.0, 60.0
+LATER_SECONDS = 10.0
 LEAST_REST_SECONDS, MOST_REST_SECONDS = 2.0, 60.0
+MIN_TERMINATION_RETRY_SECONDS, MAX_TERMINATION_RETRY_SECONDS = 5.0, 300.0
+STILL_RUNNING = "STILL_RUNNING"
+"""The code of a termination that the provider has accepted, but not carried out."""
 REDACTED = "[join token]"
 UNSETTLED = "UNSETTLED"
 """The code of an answer that waits for the end of earlier calls. Otherwise it is the meaning of the failed call."""
+
+
+class StillRunning(Exception):
+    """An instance exists after the call that should have terminated it."""
+
+    def __init__(self, message: str, code: str) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 @dataclass
@@ -75,6 +86,8 @@ class MachineDriver:
     A launch whose outcome is unknown is sent again with the same token, which makes no second machine. A refusal counts
     only when no earlier call can still succeed. Nothing depends on what the driver remembers: after a restart it takes
     every earlier call for one that may still have an effect.
+
+    A termination is never rejected. It is retried until the provider shows that the instance is gone.
     """
 
     creates = frozenset({RUN})
@@ -113,6 +126,12 @@ class MachineDriver:
         """As `list_all`, with the machines of other fleets."""
         return self._cloud.list_all(region, {FLEET_TAG: ANY})
 
+    def console_output(self, provider_id: str, launch: EffectRecord) -> str:
+        """The end of an instance's console output, without the join token of its launch. Raises CallFailed."""
+        join = self._join_token(launch.id)
+        user_data = str(launch.request.get("userData", "")).replace(JOIN_TOKEN, join)
+        return _redacted(self._cloud.console_output(*self._split(provider_id)), join, user_data)
+
     def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
         """Look for the machine.
 
@@ -120,6 +139,9 @@ class MachineDriver:
         Absent only once no earlier call can succeed.
         """
         calls = self._see(effect)
+        if effect.kind == RUN and effect.cancelled and not calls.doubts:  # no call has reached the provider
+            self._forget(effect)
+            return Absent()
         try:
             found = self._find_launched(effect, calls) if effect.kind == RUN else self._find_ended(effect)
         except CallFailed as failed:
@@ -130,7 +152,8 @@ class MachineDriver:
         wanted = not effect.cancelled and (effect.kind != RUN or _stands(effect, reader))
         left = self._doubtful_seconds(calls)
         if left and (not wanted or calls.refusal is not None or self._expired(effect)):
-            return Unknown(f"not found; an earlier call may still succeed for {format_duration(left)}", UNSETTLED)
+            waiting = f"not found; an earlier call may still succeed for {format_duration(left)}"
+            return Unknown(waiting, UNSETTLED) if calls.refusal is None else _unsettled(calls.refusal)
         if not wanted:
             self._forget(effect)
         return Absent()
@@ -152,7 +175,7 @@ class MachineDriver:
         left = self._doubtful_seconds(calls)
         if effect.kind == RUN and isinstance(answer, Rejected) and left:
             calls.refusal = answer
-            return Unknown(f"{answer.error}; an earlier call may still succeed for {format_duration(left)}", UNSETTLED)
+            return _unsettled(answer)
         if not isinstance(answer, Deferred):
             self._forget(effect)
         return answer
@@ -201,30 +224,51 @@ class MachineDriver:
     def _terminate(self, effect: EffectRecord, calls: Calls) -> Answer:
         known = effect.request.get("providerId") or ""
         region, _ = self._split(known)
-        left = max(0.0, calls.since + self.settle_seconds - self._environment.monotonic())
         rest = self._resting(region)
         if rest is not None:
             return rest
         try:
             launched = [known] if known else self._launched_by(effect, region)
-            for machine in launched:
-                self._cloud.terminate(*self._split(machine))
+            confirmed = [self._terminate_one(machine) for machine in launched]
+        except StillRunning as running:
+            return _retry_termination(effect, str(running), running.code)
         except CallFailed as failed:
             match failed.meaning:
-                case "PROTECTED" | "INVALID" as code:
-                    return _rejected(code, str(failed))
                 case "UNKNOWN":
                     return Unknown(str(failed), failed.meaning)
-                case "NOT_FOUND" if left:  # a new machine may not be known yet
-                    return Deferred(f"{failed}; counts as ended in {format_duration(left)}", min(left, LATER_SECONDS))
-                case "NOT_FOUND" | "TERMINATED":
-                    return Applied(known)
-                case _:  # a machine that stands costs money: ask until it is terminated
+                case "THROTTLED":
                     return self._defer(region, failed, str(failed))
+                case code:
+                    return _retry_termination(effect, str(failed), code)
         self._relieve(region)
-        if launched or not left:
+        left = calls.since + self.settle_seconds - self._environment.monotonic()
+        if (launched and all(confirmed)) or left <= 0:
             return Applied(", ".join(launched))
-        return Deferred("no machine of this node is listed yet", min(left, LATER_SECONDS))
+        waiting = f"the instance is not listed; it counts as terminated in {format_duration(left)}"
+        return Deferred(waiting, min(left, LATER_SECONDS))
+
+    def _terminate_one(self, provider_id: str) -> bool:
+        """False if the provider does not know the instance, which may only mean that it is too new.
+
+        Raises StillRunning or CallFailed.
+        """
+        region, name = self._split(provider_id)
+        try:
+            self._cloud.terminate(region, name)
+        except CallFailed as failed:
+            if failed.meaning not in ("NOT_FOUND", "TERMINATED"):
+                raise
+            # OCI says "not found" for a missing permission too. Unlike a lookup, a list fails without one.
+            machine = self._cloud.find(region, name) or next(
+                (listed for listed in self.list_all(region) if listed.provider_id == f"{region}/{name}"), None
+            )
+            if machine is not None and machine.stands:
+                raise StillRunning(str(failed), failed.meaning) from None
+            return machine is not None
+        machine = self._cloud.find(region, name)
+        if machine is not None and machine.stands:
+            raise StillRunning(f"the termination was accepted, but the instance is {machine.state}", STILL_RUNNING)
+        return True
 
     def _find_launched(self, effect: EffectRecord, calls: Calls) -> str | None:
         """The id of the machine of this effect. One that has ended becomes the refusal that `apply` returns."""
@@ -289,8 +333,7 @@ class MachineDriver:
 
     def _defer(self, region: str, failed: CallFailed, message: str) -> Deferred:
         if failed.meaning != "THROTTLED":
-            seconds = LATER_SECONDS if failed.meaning == "LATER" else PEOPLE_SECONDS
-            return Deferred(message, seconds, failed.meaning)
+            return Deferred(message, LATER_SECONDS, failed.meaning)
         with self._lock:
             rest = self._rests.setdefault(region, Rest())
             rest.seconds = min(max(2 * rest.seconds, LEAST_REST_SECONDS), MOST_REST_SECONDS)
@@ -311,6 +354,16 @@ def _stands(effect: EffectRecord, reader: Reader) -> bool:
 
 def _rejected(code: Refusal, message: str) -> Rejected:
     return Rejected(message, code)
+
+
+def _unsettled(refusal: Rejected) -> Unknown:
+    """The effect stays open, but carries the refusal, so that the node's jobs need not wait for its end."""
+    return Unknown(refusal.error, refusal.code)
+
+
+def _retry_termination(effect: EffectRecord, message: str, code: str) -> Deferred:
+    doubled = MIN_TERMINATION_RETRY_SECONDS * 2 ** min(effect.attempts - 1, 10)
+    return Deferred(message, min(doubled, MAX_TERMINATION_RETRY_SECONDS), code)
 
 
 def _ended(machine: Machine) -> Rejected:

@@ -94,7 +94,8 @@ def test_a_node_whose_machine_was_refused_takes_no_jobs_and_stays_until_the_last
         ("UNKNOWN", 3, "Unreachable"),
         ("CREDENTIALS", 2, "BadCredentials"),
         ("UNKNOWN", 1, None),  # one lost answer
-        ("UNSETTLED", 9, None),
+        ("PROTECTED", 2, "TerminateFailed"),
+        (None, 9, None),  # too new to be listed
     ],
 )
 def test_an_order_that_its_provider_does_not_carry_out_is_told_to_the_pool(code, attempts, reason) -> None:
@@ -134,7 +135,7 @@ def test_a_node_whose_machine_has_ended_by_itself_is_lost_and_goes() -> None:
     assert [event.type for event in (*lost.events, *vacated.events)] == ["NodeStopped"]
     assert status_of(vacated).terminate == Terminate(issued_at=NOW, reason="taken away by its provider")
     booting = decide(replace(told, status=NodeStatus(phase="booting")))
-    assert status_of(booting).terminate == Terminate(issued_at=NOW, reason="its machine eu/i-1 has ended")
+    assert status_of(booting).terminate == Terminate(issued_at=NOW, reason="eu/i-1 ended before its agent connected")
 
 
 @pytest.mark.req("F373", "F374", "F375", "F417")

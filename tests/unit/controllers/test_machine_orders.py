@@ -277,7 +277,7 @@ def test_a_machine_whose_agent_never_connects_is_terminated():
     status = decided(a_machine(), {}).status
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     late = decided(a_machine(status), started, NOW + 601)
-    assert late.status.machine.problem == "its machine did not come in time"
+    assert late.status.machine.problem == "the agent of eu/i-1 did not connect within 10m"
     assert late.effects == ()
     ended = decided(a_machine(late.status), started, NOW + 901)
     assert [(effect.kind, effect.request["providerId"]) for effect in ended.effects] == [("TerminateMachine", "eu/i-1")]

@@ -1,0 +1,206 @@
+"""Which instance types, places and tiers are avoided after a failed launch, and for how long.
+
+A failure closes what it says something about. If the failures of a tier add up to a good part of its provision timeout,
+the tier is also skipped briefly, so that jobs reach the later tiers however many types and places it has.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import NamedTuple
+
+from rmctl.controllers.instance_description import place_of
+from rmctl.controllers.kinds.node.machine import shape_of
+from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
+from rmctl.controllers.supply import Supply
+from rmctl.resources.devices import Device
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
+from rmctl.resources.records.agent_report import Inventory
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, are_planned
+
+TIER_BUDGET_FRACTION = 0.2
+"""Of the provision timeout: how much time a tier's failures may take before it is skipped."""
+SKIP_SECONDS = 60.0
+MAX_ROTATION_SECONDS = 3600.0
+UNREACHABLE_RENEWAL_SECONDS = 60.0
+UNDERSIZED_SECONDS = 3600.0
+EC2_OWN_QUOTA = re.compile(r"dl|hpc|inf|mac|trn|[fgpux]")
+"""The beginnings of the EC2 types that do not count against the quota for standard instances."""
+
+
+@dataclass(frozen=True)
+class LaunchFailure:
+    code: str
+    """A `Refusal`, BOOT_TIMEOUT, THROTTLED or UNREACHABLE."""
+    message: str
+    """In the provider's words, if there are any."""
+    problem: str
+    """The message as a statement about the node."""
+    accepted: bool = False
+    """Whether the provider had accepted the launch."""
+
+
+class Scope(Enum):
+    TYPE_IN_PLACE = auto()
+    PLACE = auto()
+    SUBNET = auto()
+    QUOTA = auto()
+    TIER = auto()
+
+
+class Rule(NamedTuple):
+    scope: Scope
+    seconds: float
+
+
+DEFAULT_RULE = Rule(Scope.TYPE_IN_PLACE, 180.0)
+"""For missing capacity, and for every failure that says nothing more. No launch fails without a back-off."""
+RULES: Mapping[str, Rule] = {
+    "NOT_OFFERED": Rule(Scope.TYPE_IN_PLACE, 21_600.0),
+    "INVALID": Rule(Scope.TYPE_IN_PLACE, 300.0),
+    "SUBNET_FULL": Rule(Scope.SUBNET, 180.0),
+    "QUOTA": Rule(Scope.QUOTA, 600.0),
+    "CREDENTIALS": Rule(Scope.TIER, CREDENTIALS_SECONDS),
+    UNREACHABLE: Rule(Scope.TIER, 180.0),
+    THROTTLED: Rule(Scope.TIER, 180.0),
+    BOOT_TIMEOUT: Rule(Scope.PLACE, 300.0),
+}
+
+
+def after(
+    failure: LaunchFailure, seconds: float, node: Node, pool: PoolSpec | None, supply: Supply, now: float
+) -> tuple[SoldOut, ...]:
+    """The entries to store for a launch that took `seconds` to fail. None of them shortens an existing entry."""
+    tier = None if pool is None else pool.tier(node.spec.tier or "")
+    if pool is None or tier is None:
+        return ()
+    rule = RULES.get(failure.code, DEFAULT_RULE)
+    until = now + rule.seconds + _rotation_seconds(rule.scope, seconds, tier, supply)
+    if failure.accepted and rule.scope is not Scope.TIER:  # a job must not pay for it again while it tries later tiers
+        until += sum(later.provision_timeout_seconds for later in _later_tiers(pool, tier))
+    first, *others = (
+        SoldOut(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
+        for instance_type, place in _affected(rule.scope, node, pool, tier, supply)
+    )
+    entries = _merged(supply.sold_out, (replace(first, wasted_seconds=seconds), *others))
+    entries = _merged(entries, tuple(_skipped_tiers(pool, entries, now)))
+    return tuple(entry for entry in entries if entry not in supply.sold_out)
+
+
+def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[SoldOut, ...]:
+    """Keep the tier closed while the search for an abandoned launch fails too. Each new launch would strand a node."""
+    return tuple(
+        replace(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
+        for entry in supply.sold_out
+        if (entry.tier, entry.code) == (node.spec.tier, UNREACHABLE)
+        and entry.until < now + UNREACHABLE_RENEWAL_SECONDS / 2
+    )
+
+
+def after_missing_gpus(
+    node: Node, planned: Sequence[Device], reported: Sequence[Device], now: float
+) -> tuple[SoldOut, ...]:
+    """Avoid a type if an instance has just connected with fewer GPUs than were planned."""
+    actual = sum(device.kind == "gpu" for device in reported)
+    if not are_planned(device.id for device in planned) or actual >= len(planned):
+        return ()
+    reason = f"{node.name} came with {actual} of the {len(planned)} gpus that the pool describes"
+    return (_undersized(node, place_of(node.spec), reason, now),)
+
+
+def after_overstatement(
+    node: Node, shape: InstanceShape | None, claims: Sequence[Allocation], has: Inventory, now: float
+) -> tuple[SoldOut, ...]:
+    """Avoid a type if an instance has just connected that is too small for a job which it was launched for.
+
+    If the job has already left, the node's previous claims count.
+    """
+    if shape is None or node.status.phase not in ("prospective", "booting"):
+        return ()
+    before = {name: amount.reserved for name, amount in node.status.capacity.items()}
+    for name, unit, declared, actual, claimed in (
+        ("vcpu", "vCPU", shape.total_capacity, has.capacity_milli / 1000, [a.capacity_milli / 1000 for a in claims]),
+        ("cores", "cores", shape.total_cores, has.cores, [a.cores for a in claims]),
+        ("memory", "MiB of memory", shape.memory_mib, has.memory_mib, [a.memory_mib for a in claims]),
+    ):
+        if actual < declared and max(claimed, default=before.get(name, 0.0)) > actual:
+            reason = f"{shape.instance_type} declares {declared:g} {unit}, its machine has {actual:g}"
+            return (_undersized(node, "", reason, now),)
+    return ()
+
+
+def _rotation_seconds(scope: Scope, seconds: float, tier: Tier, supply: Supply) -> float:
+    """How long it would take to try the tier's other options at this pace. They get their turn before a retry."""
+    options = {Scope.TYPE_IN_PLACE: len(tier.places) * len(supply.shapes(tier)), Scope.PLACE: len(tier.places)}
+    return min(max(options.get(scope, 0) - 1, 0) * seconds, MAX_ROTATION_SECONDS)
+
+
+def _later_tiers(pool: PoolSpec, tier: Tier) -> list[Tier]:
+    return [later for later in pool.tiers[pool.tiers.index(tier) + 1 :] if later.scale_out == "elastic"]
+
+
+def _affected(scope: Scope, node: Node, pool: PoolSpec, tier: Tier, supply: Supply) -> list[tuple[str, str]]:
+    """Pairs of instance type and place, in which "" stands for all."""
+    instance_type, place = node.spec.instance_type or "", place_of(node.spec)
+    match scope:
+        case Scope.TYPE_IN_PLACE:
+            return [(instance_type, place)]
+        case Scope.PLACE:
+            return [("", place)]
+        case Scope.SUBNET:  # a subnet of OCI spans the zones
+            return [("", "" if tier.kind == "oci" else place)]
+        case Scope.QUOTA:  # OCI limits each zone, and EC2 the region
+            names = (instance_type, *_types_over_quota(shape_of(node, pool), tier, supply))
+            return [(name, place if tier.kind == "oci" else "") for name in dict.fromkeys(names)]
+        case Scope.TIER:
+            return [("", "")]
+
+
+def _types_over_quota(refused: InstanceShape | None, tier: Tier, supply: Supply) -> list[str]:
+    """Quotas count CPUs, so a smaller type may still be allowed."""
+    if refused is None:
+        return []
+    quota = _quota_of(tier.kind, refused.instance_type)
+    return [
+        shape.instance_type
+        for shape in supply.shapes(tier)
+        if _quota_of(tier.kind, shape.instance_type) == quota and shape.total_capacity >= refused.total_capacity
+    ]
+
+
+def _quota_of(provider: str, instance_type: str) -> str:
+    """Equal for types that share a quota. On OCI these are the sizes of one series, such as VM.Standard2."""
+    if provider == "oci":
+        return instance_type.rpartition(".")[0]
+    own = EC2_OWN_QUOTA.match("g" if instance_type.startswith("vt") else instance_type)
+    return "standard" if own is None else own[0]
+
+
+def _skipped_tiers(pool: PoolSpec, entries: Sequence[SoldOut], now: float) -> Iterator[SoldOut]:
+    """Every failure in the pool renews these, because that is when a job is scheduled again.
+
+    Once the later tiers have nothing left to try, they expire, and the skipped tiers' other options get their turn.
+    """
+    for tier in pool.tiers:
+        failures = [entry for entry in entries if entry.tier == tier.name]
+        wasted = sum(entry.wasted_seconds for entry in failures)
+        if _later_tiers(pool, tier) and wasted >= TIER_BUDGET_FRACTION * tier.provision_timeout_seconds:
+            worst = max(failures, key=lambda entry: entry.wasted_seconds)
+            reason = f"later tiers are tried first: {worst.reason}"
+            yield SoldOut(worst.pool, tier.name, "", "", now + SKIP_SECONDS, reason, SKIPPED)
+
+
+def _merged(existing: Sequence[SoldOut], new: Sequence[SoldOut]) -> tuple[SoldOut, ...]:
+    """Of two entries for the same tier, type and place, the one that lasts longer."""
+    by_end = sorted((*existing, *new), key=lambda entry: entry.until)
+    return tuple({(entry.tier, entry.instance_type, entry.place): entry for entry in by_end}.values())
+
+
+def _undersized(node: Node, place: str, reason: str, now: float) -> SoldOut:
+    spec = node.spec
+    return SoldOut(spec.pool, spec.tier or "", spec.instance_type or "", place, now + UNDERSIZED_SECONDS, reason)

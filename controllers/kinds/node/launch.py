@@ -1,0 +1,162 @@
+"""The launch of a node's instance, until its agent connects.
+
+However a launch fails, the result is a `LaunchFailure`. The node then takes no jobs, so that they are scheduled again,
+its launch is not sent again, and `backoff` decides where they do not go next.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from rmctl.controllers.instance_description import description_of, launch_request
+from rmctl.controllers.kinds.node import backoff
+from rmctl.controllers.kinds.node.backoff import LaunchFailure
+from rmctl.controllers.kinds.node.machine import tier_of, trouble_of
+from rmctl.controllers.machine_effects import END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
+from rmctl.controllers.machine_requests import ENDED_ANNOTATION, REFUSALS, launch_effect
+from rmctl.controllers.supply import NO_SUPPLY, Supply
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate
+from rmctl.resources.kinds.pool import PoolSpec, Tier
+from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE, SoldOut
+
+UNREACHABLE_SECONDS = 60.0
+"""How long a launch is retried at a provider that does not respond, unless the provision timeout is shorter."""
+
+
+@dataclass(frozen=True)
+class LaunchView:
+    pool: PoolSpec | None
+    effect: EffectRecord | None
+    agents: str = ""
+    """The address to which the instance's agent connects."""
+    default_region: str = ""
+    supply: Supply = NO_SUPPLY
+    has_claims: bool = False
+    server_started_at: float = 0.0
+
+
+@dataclass(frozen=True)
+class Launch:
+    """What a reconcile concludes about a node whose agent has not connected yet."""
+
+    phase: NodePhase
+    status: MachineStatus
+    ready: Condition
+    effects: tuple[Effect, ...] = ()
+    cancel: tuple[str, ...] = ()
+    terminate: Terminate | None = None
+    backoffs: tuple[SoldOut, ...] = ()
+    next_check: float | None = None
+
+
+def assess(node: Node, view: LaunchView, now: float) -> Launch:
+    status = node.status.machine or MachineStatus(ordered_at=now)
+    if node.deleting:
+        status = _with_problem(status, "the node is being deleted")
+    effect = view.effect
+    if effect is None:
+        return _begin(node, view, status)
+    tier = tier_of(node, view.pool)
+    if effect.state == "applied" and status.booting_since is None:
+        status = status.model_copy(update={"booting_since": now})
+    backoffs = backoff.while_unreachable(node, view.supply, now) if _is_unreachable(effect) else ()
+    if not status.problem and (failure := _failure(node, effect, tier, now - status.ordered_at)) is not None:
+        seconds = now - max(status.ordered_at, view.server_started_at)  # downtime is not the provider's
+        backoffs = backoff.after(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
+        status = _with_problem(status, failure.problem)
+    elif not effect.final and (reason := _reason_to_withdraw(node, view, effect, tier, now - status.ordered_at)):
+        status = _with_problem(status, reason)
+    return replace(_progress(node, effect, tier, status, now), backoffs=backoffs)
+
+
+def _begin(node: Node, view: LaunchView, status: MachineStatus) -> Launch:
+    instance = description_of(node, view.pool)
+    if instance is None:
+        problem = f"its tier no longer has the instance type {node.spec.instance_type}"
+        return Launch("terminated", _with_problem(status, problem), _not_ready("ProvisionFailed", problem))
+    effect = launch_effect(node.spec.provider, 1, launch_request(node, instance, view.agents, view.default_region))
+    ready = _not_ready("Provisioning", "its machine is ordered")
+    return Launch("prospective", status, ready, effects=() if node.deleting else (effect,))
+
+
+def _failure(node: Node, effect: EffectRecord, tier: Tier, age_seconds: float) -> LaunchFailure | None:
+    """A refusal counts even while the effect stays open because an earlier call may still succeed."""
+    provider, timeout = node.spec.provider, tier.provision_timeout_seconds
+    error = effect.error or effect.code or "no reason given"
+    if effect.state == "rejected" or (not effect.final and effect.code in REFUSALS):
+        return LaunchFailure(effect.code or "", error, f"{provider} refused the machine: {error}")
+    if ENDED_ANNOTATION in node.annotations:
+        reason = node.annotations.get(END_MESSAGE_ANNOTATION)
+        message = f"{effect.external_ref} ended before its agent connected" + (f": {reason}" if reason else "")
+        code = node.annotations.get(END_CODE_ANNOTATION, "TERMINATED")
+        return LaunchFailure(code, reason or message, message, accepted=True)
+    if _is_unreachable(effect) and age_seconds >= min(UNREACHABLE_SECONDS, timeout):
+        return LaunchFailure(UNREACHABLE, error, f"{provider} is not responding: {error}")
+    if age_seconds < timeout or (not effect.final and not effect.attempts):
+        return None
+    within = f"within {format_duration(timeout)}"
+    if effect.state == "applied":
+        message = f"the agent of {effect.external_ref} did not connect {within}"
+        return LaunchFailure(BOOT_TIMEOUT, message, message, accepted=True)
+    error = effect.error or "no response"
+    code = THROTTLED if effect.code == THROTTLED else UNREACHABLE
+    return LaunchFailure(code, error, f"{provider} did not accept the launch {within}: {error}")
+
+
+def _is_unreachable(effect: EffectRecord) -> bool:
+    trouble = trouble_of(effect)
+    return trouble is not None and trouble.reason == "Unreachable"
+
+
+def _reason_to_withdraw(node: Node, view: LaunchView, effect: EffectRecord, tier: Tier, age_seconds: float) -> str:
+    """Why an open launch is abandoned although the provider is not to blame, or ""."""
+    if age_seconds >= tier.provision_timeout_seconds:
+        return f"the launch was not sent within {format_duration(tier.provision_timeout_seconds)}"
+    launched_for_jobs = node.spec.tier is not None and node.spec.spare is None
+    return "no job is waiting for it any more" if effect.error and launched_for_jobs and not view.has_claims else ""
+
+
+def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> Launch:
+    failed = _not_ready("ProvisionFailed", status.problem)
+    if effect.state == "rejected":
+        return Launch("terminated", status, failed)
+    if effect.state != "applied" and status.problem:
+        ready = _not_ready("ProvisionFailed", f"{status.problem}. If an instance appears anyway, it is terminated")
+        return Launch("prospective", status, ready, cancel=() if effect.cancelled else (effect.key,))
+    if effect.state != "applied":
+        error = f": {effect.error}" if effect.error else ""
+        launch = _waiting("prospective", status, tier, f"its machine is being started{error}", now)
+        gives_up_at = status.ordered_at + min(UNREACHABLE_SECONDS, tier.provision_timeout_seconds)
+        return replace(launch, next_check=gives_up_at) if now < gives_up_at else launch
+    if effect.cancelled or ENDED_ANNOTATION in node.annotations:
+        return Launch("booting", status, failed, terminate=Terminate(issued_at=now, reason=status.problem))
+    return _waiting("booting", status, tier, f"{effect.external_ref} boots", now)
+
+
+def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str, now: float) -> Launch:
+    """Jobs leave at the provision timeout. The agent may still connect until the end of the startup grace."""
+    timeout_at = status.ordered_at + tier.provision_timeout_seconds
+    grace_ends_at = status.ordered_at + tier.startup_grace_seconds
+    expired = now >= grace_ends_at
+    deadline = timeout_at if now < timeout_at else grace_ends_at
+    then = "any jobs on it are placed elsewhere then" if now < timeout_at else "the machine is terminated then"
+    return Launch(
+        phase,
+        status,
+        _not_ready("Booting", f"{progress}, until {rfc3339(float(int(deadline)))} at the latest; {then}"),
+        terminate=Terminate(issued_at=now, reason="startup grace: its agent never connected") if expired else None,
+        next_check=deadline if now < deadline else None,
+    )
+
+
+def _with_problem(status: MachineStatus, problem: str) -> MachineStatus:
+    """The first problem stays, so that a launch fails only once."""
+    return status if status.problem else status.model_copy(update={"problem": problem})
+
+
+def _not_ready(reason: str, message: str) -> Condition:
+    return condition("Ready", False, reason, message)

@@ -1,0 +1,141 @@
+"""Polls the instances whose agents have not connected yet.
+
+A provider may accept a launch and end the instance seconds later, for lack of capacity or a bad volume key. If an
+instance keeps running and stays silent, only its console says why.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from rmctl.controllers.machine_effects import CONSOLE_EVENT, END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION, LAUNCH_KEY
+from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine
+from rmctl.controllers.providers.machines.cloud import CallFailed
+from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.event import Event
+from rmctl.resources.resource import Resource
+from rmctl.store import effects, events, nodes, resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.moving import machines
+from rmctl.store.store import Store
+
+POLL_SECONDS = 10.0
+CONSOLE_LINES = 15
+MAX_LINE_CHARS = 300
+MAX_REASON_CHARS = 1000
+TERMINAL_CODES = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+@dataclass(frozen=True)
+class Booting:
+    node: Node
+    launch: EffectRecord
+    provider_id: str
+    console_reads_due: int
+    """One halfway through the provision timeout, since the instance may be terminated at its end, and one after it."""
+
+
+class BootWatch:
+    """Makes one list call per region with a booting instance, and none otherwise."""
+
+    def __init__(self, store: Store, writer: RetryingWriter, drivers: Sequence[MachineDriver]) -> None:
+        self._store = store
+        self._writer = writer
+        self._drivers = {driver.provider: driver for driver in drivers}
+        self._console_reads: dict[str, int] = {}
+        """By provider ID."""
+
+    def poll(self) -> None:
+        with self._store.read() as tx:
+            booting = [instance for instance in _list_booting(tx) if instance.node.spec.provider in self._drivers]
+        regions: defaultdict[tuple[str, str], list[Booting]] = defaultdict(list)
+        for instance in booting:
+            regions[instance.node.spec.provider, instance.provider_id.rpartition("/")[0]].append(instance)
+        for (provider, region), instances in regions.items():
+            with suppress(CallFailed):  # the next poll tries again, and the audit reports the region
+                self._record_ends(self._drivers[provider], region, instances)
+        reads = {instance.provider_id: self._console_reads.get(instance.provider_id, 0) for instance in booting}
+        self._console_reads = reads
+        due = next((instance for instance in booting if instance.console_reads_due > reads[instance.provider_id]), None)
+        if due is not None:  # one per poll, because a read can take many seconds
+            reads[due.provider_id] = due.console_reads_due
+            self._read_console(due)
+
+    def _record_ends(self, driver: MachineDriver, region: str, instances: Sequence[Booting]) -> None:
+        ended = {machine.provider_id: machine for machine in driver.list_all(region) if not machine.stands}
+        for instance in instances:
+            if instance.provider_id in ended:
+                self._writer.write(partial(_record_early_end, uid=instance.node.uid, ended=ended[instance.provider_id]))
+
+    def _read_console(self, instance: Booting) -> None:
+        node = instance.node
+        try:
+            lines = _tail(self._drivers[node.spec.provider].console_output(instance.provider_id, instance.launch))
+        except CallFailed as failed:
+            lines = [f"(the console cannot be read: {failed})"]
+        if lines:
+            message = f"the agent of {node.name} has not connected; the last line on its console is: {lines[-1]}"
+            payload = {"node": node.name, "tier": node.spec.tier or "", "lines": lines}
+            event = Event(CONSOLE_EVENT, message, "Warning", payload)
+            self._writer.write(partial(_add_to_pool, pool=node.spec.pool, event=event))
+
+
+def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: Machine | None) -> None:
+    """Tell the node that its instance no longer exists. `ended` is the instance, if it is still listed."""
+    reason = "" if ended is None else ended.message[:MAX_REASON_CHARS]
+    known = {END_CODE_ANNOTATION: ended and ended.reason, END_MESSAGE_ANNOTATION: reason}
+    annotations = {ENDED_ANNOTATION: rfc3339(tx.now), **{name: value for name, value in known.items() if value}}
+    resources.replace(tx, node, annotations={**node.annotations, **annotations})
+    events.add(tx, node.ref, node.uid, Event("MachineEnded", f"{message}: {reason}" if reason else message, "Warning"))
+
+
+def _list_booting(tx: Tx) -> Iterator[Booting]:
+    for name in machines.list_unconnected(tx):
+        node = resources.find(tx, Ref("node", name))
+        if not isinstance(node, Node) or not _is_awaited(tx, node):
+            continue
+        launch = effects.find(tx, node.uid, LAUNCH_KEY)
+        if launch is not None and launch.state == "applied" and launch.external_ref:
+            yield Booting(node, launch, launch.external_ref, _console_reads_due(tx, node, launch))
+
+
+def _is_awaited(tx: Tx, node: Node) -> bool:
+    is_over = node.status.terminate is not None or ENDED_ANNOTATION in node.annotations
+    return not is_over and nodes.facts(tx, node.name) is None
+
+
+def _console_reads_due(tx: Tx, node: Node, launch: EffectRecord) -> int:
+    pool = resources.find(tx, Ref("pool", node.spec.pool))
+    tier = pool.spec.tier(node.spec.tier or "") if isinstance(pool, Pool) else None
+    if tier is None:
+        return 0
+    return sum(tx.now >= launch.created_at + fraction * tier.provision_timeout_seconds for fraction in (0.5, 1.0))
+
+
+def _record_early_end(tx: Tx, uid: str, ended: Machine) -> None:
+    node = resources.by_uid(tx, uid)
+    if isinstance(node, Node) and _is_awaited(tx, node):
+        record_end(tx, node, f"its machine {ended.provider_id} does not exist any more", ended)
+
+
+def _tail(output: str) -> list[str]:
+    lines = (TERMINAL_CODES.sub("", line).rstrip() for line in output.splitlines())
+    return [line[:MAX_LINE_CHARS] for line in lines if line][-CONSOLE_LINES:]
+
+
+def _add_to_pool(tx: Tx, pool: str, event: Event) -> None:
+    owner = resources.find(tx, Ref("pool", pool))
+    if owner is not None:
+        events.add(tx, owner.ref, owner.uid, event)

@@ -1,0 +1,276 @@
+"""A failed launch steers jobs to the next option, and a termination ends only when the instance is gone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+
+from rmctl.controllers.machine_requests import terminate_effect
+from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, TIER_TAG
+from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.node import Terminate
+from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Rejected
+from rmctl.store import effects, resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.moving import drains, interruptions
+from tests.simulation.cloud import Fault
+from tests.support.builders import POOL, a_job_entry
+from tests.support.cascade_stage import BUNDLE, JOB, CascadeStage, cascade
+from tests.support.cloud_sites import OCI_BUSY, OCI_NOT_AUTHORIZED, Reply, ec2_error
+from tests.support.cloud_stage import Clouds, clouds_in, join_token
+
+TIMEOUT = 100
+QUICK = {"provisionTimeoutMs": TIMEOUT * 1000, "startupGraceMs": (TIMEOUT + 20) * 1000}
+FIRST_TWO, THIRD = slice(2), slice(2, 3)
+NO_CAPACITY = {"aws": "InsufficientInstanceCapacity", "oci": "Out of host capacity."}
+UNAVAILABLE = Reply(503, b'{"code": "ServiceUnavailable", "message": "down"}', {"Content-Type": "application/json"})
+only_oci = pytest.mark.parametrize("stage", ["oci"], indirect=True)
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
+        yield made
+
+
+@pytest.fixture(params=["aws", "oci"])
+def stage(request: pytest.FixtureRequest, clouds: Clouds) -> Iterator[CascadeStage]:
+    with cascade(request.param, clouds) as made:
+        yield made
+
+
+def delete(ref: Ref, tx: Tx) -> None:
+    resources.request_deletion(tx, resources.get(tx, ref))
+
+
+def test_refusals_spill_to_the_next_tier_immediately_and_are_not_charged_to_the_job(stage: CascadeStage) -> None:
+    stage.world.full = set(stage.zones[FIRST_TWO])
+    tiers = stage.tier("spot", zones=FIRST_TWO, types=3), stage.tier("od", zones=THIRD)
+    stage.apply(*tiers, limits={"machinesPerJobPerHour": 1})
+    stage.settle()
+    assert (stage.world.calls["launch"], stage.launched()) == (7, [("od", stage.zones[2])])
+    stage.run(10, stage.is_running)
+
+
+def test_why_quotes_the_provider_and_advises_no_join_when_every_tier_is_sold_out(stage: CascadeStage) -> None:
+    stage.world.full = set(stage.zones)
+    stage.apply({"name": "own", "kind": "local-servers", "scaleOut": "fixed"}, stage.tier("spot", types=2))
+    stage.run(5)
+    for ref, step in ((JOB, "rmctl describe pool/local"), (POOL, "rmctl why job/b/primary/web")):
+        reasons = stage.why(ref)
+        ((types, zone, _, quote),) = dict(reasons.sections)["Refused by the cloud"]
+        assert (set(types.split(", ")), zone, reasons.steps) == (set(stage.types[:2]), stage.zones[0], (step,))
+        assert NO_CAPACITY[stage.kind] in quote
+        assert "a new" not in str(dict(reasons.sections).get("Planned just now"))
+
+
+def test_refused_credentials_close_the_whole_tier(stage: CascadeStage) -> None:
+    stage.world.faults["launch"].append(Fault("CREDENTIALS"))
+    stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), stage.tier("od", zones=THIRD))
+    stage.settle()
+    assert (stage.world.calls["launch"], stage.launched()) == (2, [("od", stage.zones[2])])
+
+
+def test_a_tier_whose_provider_is_down_is_left_and_its_launch_is_not_sent_again(stage: CascadeStage) -> None:
+    down = stage.world.faults["launch"]
+    down.extend([Fault("UNKNOWN")] * 3)
+    stage.apply(stage.tier("one", zones=FIRST_TWO, types=3, provisionTimeoutMs=15_000), stage.tier("two", zones=THIRD))
+    stage.run(20, stage.is_running)
+    assert (stage.degraded() or ())[0] == "Unreachable"
+    stage.run(SETTLE_SECONDS + 60, lambda: len(stage.nodes()) == 1, step=60)
+    assert (stage.world.calls["launch"], stage.launched()) == (4, [("two", stage.zones[2])])
+
+
+def test_an_abandoned_launch_that_happened_after_all_is_terminated(stage: CascadeStage) -> None:
+    stage.boots = lambda made: made.tags[TIER_TAG] == "two"
+    stage.world.faults["launch"].extend([Fault("UNKNOWN", "late", 40), Fault("UNKNOWN")])
+    stage.apply(stage.tier("one", provisionTimeoutMs=10_000), stage.tier("two", zones=THIRD))
+    stage.run(50, lambda: len(stage.world.made) == 2 and len(stage.nodes()) == 1)
+    assert [(made.tags[TIER_TAG], made.ended) for made in stage.world.made.values()] == [("two", False), ("one", True)]
+
+
+@only_oci
+def test_a_provider_that_stays_down_gets_no_further_launch_until_it_is_back(stage: CascadeStage) -> None:
+    stage.site.errors[""] = UNAVAILABLE
+    stage.apply(stage.tier("one", zones=FIRST_TWO))
+    stage.run(60, lambda: "ServiceUnavailable: down" in stage.why(JOB).sentence, step=20)
+    stage.run(400, step=20)
+    assert len(stage.nodes()) == 1
+    stage.site.errors.clear()
+    stage.run(120, stage.is_running, step=20)
+    assert len(stage.world.made) == 1
+
+
+def test_the_launch_of_a_deleted_job_is_not_sent_again(stage: CascadeStage) -> None:
+    stage.world.faults["launch"].append(Fault("THROTTLED"))
+    stage.apply(stage.tier("spot"))
+    stage.settle()
+    stage.store.write(partial(delete, BUNDLE))
+    stage.run(10, lambda: not stage.nodes(), step=0.5)
+    assert (stage.world.calls["launch"], stage.world.made) == (1, {})
+
+
+def test_a_refusal_after_a_crash_during_the_call_does_not_hold_the_job(stage: CascadeStage) -> None:
+    stage.world.full = {stage.zones[0]}
+    stage.apply(stage.tier("spot"), stage.tier("od", zones=THIRD))
+    assert stage.store.write(partial(effects.claim, provider=stage.kind, limit=1, token=stage.clock.token))
+    stage.restart()
+    stage.run(5, stage.is_running)
+    assert len(stage.nodes()) == 2, "the first call may still succeed"
+    stage.run(SETTLE_SECONDS + 60, lambda: len(stage.nodes()) == 1, step=60)
+    assert (stage.world.calls["launch"], stage.launched()) == (2, [("od", stage.zones[2])])
+
+
+def test_a_late_failure_closes_its_zone_and_is_quoted(stage: CascadeStage) -> None:
+    stage.site.late_failures[stage.zones[0]] = "NO_CAPACITY"
+    stage.apply(stage.tier("spot", zones=FIRST_TWO), stage.tier("od", zones=THIRD))
+    stage.run(10, lambda: len(stage.world.made) == 2)
+    assert stage.launched() == [("spot", stage.zones[0]), ("spot", stage.zones[1])]
+    assert NO_CAPACITY[stage.kind] in stage.text(JOB)
+    assert NO_CAPACITY[stage.kind] in stage.text(POOL)
+    stage.run(5, stage.is_running)
+
+
+def test_slow_failures_of_many_types_and_zones_do_not_use_up_the_timeout(stage: CascadeStage) -> None:
+    stage.site.late_failures = dict.fromkeys(stage.zones[FIRST_TWO], "NO_CAPACITY")
+    stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3, provisionTimeoutMs=50_000), stage.tier("od", zones=THIRD))
+    stage.run(50, stage.is_running)
+    assert stage.launched()[-1] == ("od", stage.zones[2])
+
+
+@only_oci
+def test_a_skipped_tier_gets_another_turn_if_the_later_tier_has_nothing(stage: CascadeStage) -> None:
+    stage.site.late_failures[stage.zones[0]] = "NO_CAPACITY"
+    stage.world.full = {stage.zones[2]}
+    stage.apply(stage.tier("spot", zones=FIRST_TWO, provisionTimeoutMs=50_000), stage.tier("od", zones=THIRD, **QUICK))
+    stage.run(50 + TIMEOUT, stage.is_running)
+    assert stage.launched() == [("spot", stage.zones[0]), ("spot", stage.zones[1])]
+
+
+def test_each_tier_whose_image_never_boots_costs_one_timeout(stage: CascadeStage) -> None:
+    stage.boots = lambda made: made.tags[TIER_TAG] == "good"
+    broken = (stage.tier(name, zones=FIRST_TWO, types=3, **QUICK) for name in ("one", "two"))
+    stage.apply(*broken, stage.tier("good"))
+    stage.run(2 * TIMEOUT + 25, stage.is_running, step=25)
+    assert [tier for tier, _ in stage.launched()] == ["one", "two", "good"]
+
+
+@only_oci
+def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stage: CascadeStage) -> None:
+    stage.boots = lambda _made: False
+    stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), limits={"machinesPerJobPerHour": 1000})
+    stage.run(3300, step=300)
+    assert [zone for _, zone in stage.launched()] == [*stage.zones[FIRST_TWO] * 2, stage.zones[0]]
+    assert len(stage.world.standing) == 1
+
+
+def test_why_shows_the_console_of_an_instance_that_never_joins_without_the_token(stage: CascadeStage) -> None:
+    stage.boots = lambda _made: False
+    stage.apply(stage.tier("spot", **QUICK))
+    stage.settle()
+    ((made,), (node,)) = stage.world.standing, stage.nodes()
+    token = join_token(made.tags[EFFECT_TAG])
+    stage.site.console = "early\n" * 50 + f"+ RM_JOIN_TOKEN={token}\r\n\x1b[0;31mUnit rmctl-agent not found\x1b[0m\r\n"
+    stage.run(TIMEOUT + 25, lambda: not stage.nodes(), step=25)
+    lines = dict(stage.why(JOB).sections)[f"Console of {node.name}, whose agent did not connect"]
+    assert lines[-3:] == ("| early", "| + RM_JOIN_TOKEN=[join token]", "| Unit rmctl-agent not found")
+    assert (stage.degraded() or ())[0] == "BootTimeout"
+    assert token not in stage.text(JOB) + stage.text(POOL)
+    assert "node join" not in stage.text(JOB) + stage.text(POOL)
+
+
+def started(stage: CascadeStage, job: object = None, **tier: object) -> Ref:
+    """Run a job, and return its node."""
+    stage.apply(stage.tier("spot", **tier), job=job, limits={"machinesPerJobPerHour": 1})
+    stage.run(10, stage.is_running)
+    return Ref("node", stage.get(JOB).status.node)
+
+
+@pytest.mark.parametrize(
+    ("stage", "refusal", "quote"),
+    [
+        ("oci", OCI_BUSY, "Conflict: The instance is being modified"),
+        ("oci", OCI_NOT_AUTHORIZED, "NotAuthorizedOrNotFound"),
+        ("aws", ec2_error(400, "OperationNotPermitted", "protected"), "OperationNotPermitted: protected"),
+        ("aws", ec2_error(400, "SomethingNew", "no"), "SomethingNew: no"),
+        ("aws", Reply(200, b"<TerminateInstancesResponse/>", {}), "the termination was accepted, but the instance is"),
+    ],
+    indirect=["stage"],
+    ids=["busy", "not authorized", "protected", "unknown code", "accepted in vain"],
+)
+def test_a_refused_termination_is_reported_and_retried(stage: CascadeStage, refusal: Reply, quote: str) -> None:
+    node = started(stage)
+    instance = stage.get(node).status.provider_id
+    stage.site.termination_errors.extend([refusal] * 3)
+    stage.store.write(partial(delete, BUNDLE))
+    stage.store.write(partial(delete, node))
+    stage.run(3 * SETTLE_SECONDS, lambda: not stage.site.termination_errors, step=SETTLE_SECONDS)
+    reason, message = stage.degraded() or ("", "")
+    (finding,) = stage.audit.compare()
+    assert (reason, finding.kind, finding.node) == ("TerminateFailed", "unterminated", node.name)
+    assert all(instance in text and quote in text for text in (message, finding.message))
+    stage.run(300, lambda: not stage.nodes() and stage.degraded() is None, step=50)
+    assert (stage.world.standing, stage.audit.compare()) == ([], ())
+
+
+@only_oci
+def test_an_instance_that_the_server_may_no_longer_see_does_not_count_as_terminated(stage: CascadeStage) -> None:
+    node = started(stage)
+    stage.site.errors[""] = OCI_NOT_AUTHORIZED
+    stage.store.write(partial(delete, BUNDLE))
+    stage.store.write(partial(delete, node))
+    stage.run(3 * SETTLE_SECONDS, step=SETTLE_SECONDS)
+    assert [finding.kind for finding in stage.audit.compare()] == ["unterminated", "unlisted"]
+    stage.site.errors.clear()
+    stage.run(300, lambda: not stage.nodes(), step=100)
+    assert stage.world.standing == []
+
+
+def test_a_termination_that_an_earlier_release_left_rejected_is_resumed(stage: CascadeStage) -> None:
+    ref = started(stage)
+    stage.store.write(partial(delete, BUNDLE))
+    stage.run(5)
+
+    def as_left_behind(tx: Tx) -> None:
+        node = resources.get(tx, ref)
+        effects.record(tx, node, terminate_effect(stage.kind, 1, node.name, node.status.provider_id))
+        (claim,) = effects.claim(tx, stage.kind, limit=1, token=stage.clock.token)
+        effects.answer(tx, claim, Rejected("Conflict: try again later", "INVALID"))
+        terminate = Terminate(issued_at=tx.now, reason="drained: no jobs")
+        resources.replace_status(tx, node, node.status.model_copy(update={"terminate": terminate}))
+
+    stage.store.write(as_left_behind)
+    assert [finding.kind for finding in stage.audit.settle()] == ["unterminated"]
+    stage.settle()
+    assert (stage.world.standing, stage.nodes()) == ([], [])
+
+
+@pytest.mark.parametrize("on_disconnect", ["replace", "hold"])
+def test_a_confirmed_termination_frees_a_job_whose_stop_was_never_reported(
+    stage: CascadeStage, on_disconnect: str
+) -> None:
+    node = started(stage, a_job_entry(onDisconnect=on_disconnect))
+    stage.agents[node.name].stops = False
+    stage.store.write(lambda tx: drains.request(tx, node.name, {"timeoutMs": 0, "force": True, "reason": "test"}))
+    stage.run(3, lambda: stage.is_running() and stage.get(JOB).status.node != node.name, step=1)
+    assert (stage.get(node), stage.get(JOB).status.restarts.last_hour) == (None, 0)
+
+
+@pytest.mark.parametrize(("kind", "deadline", "timeout"), [("spot-interruption", 35, 5), ("rebalance", None, 300)])
+def test_an_interrupted_instance_is_terminated_at_the_timeout_and_replaced_in_its_slot(
+    stage: CascadeStage, kind: str, deadline: int | None, timeout: int
+) -> None:
+    node = started(stage, maxNodes=1)
+    notice = {"kind": kind} | ({"deadline": rfc3339(stage.clock.time + deadline)} if deadline else {})
+    stage.store.write(lambda tx: interruptions.record(tx, node.name, notice))
+    stage.run(timeout - 1, step=timeout - 1)
+    assert len(stage.world.made) == len(stage.world.standing) == 1
+    stage.run(5, lambda: stage.is_running() and stage.get(JOB).status.node != node.name, step=1)
+    assert [made.ended for made in stage.world.made.values()] == [True, False]
+    status, restarts = stage.get(Ref("interruption", node.name)).status, stage.get(JOB).status.restarts
+    assert (status.outcome, status.lost_jobs, restarts.last_hour) == ("nodeGone", ("b/primary/web",), 0)
+    assert [reclaim.node for reclaim in stage.get(POOL).status.reclaims] == [node.name] * bool(deadline)

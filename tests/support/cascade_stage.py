@@ -1,0 +1,232 @@
+"""The real controllers, machine driver and audit against a local EC2 or OCI server, on a clock that the test moves.
+
+Nothing runs by itself: `run` advances the clock, and does the work that is due at each step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.http.explain.why import Reasons, why
+from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.planning.preview import explain
+from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
+from rmctl.controllers.providers.agents import AgentDriver, Connections
+from rmctl.controllers.providers.machines.audit import MachineAudit
+from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch
+from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, TIER_TAG
+from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime.manager import Manager
+from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.resources import conditions
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import Instance, Inventory
+from rmctl.resources.records.effect import Applied
+from rmctl.store import effects, queue, resources
+from rmctl.store.store import Store
+from tests.simulation.cloud import Made
+from tests.support.builders import POOL, a_bundle, a_job_entry
+from tests.support.cloud_sites import Ec2, OciSite, Site
+from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
+
+BUNDLE, JOB = Ref("bundle", "b", "default"), Ref("job", "b.primary.web", "default")
+ZONES = {"aws": ("eu-central-1a", "eu-central-1b", "eu-central-1c"), "oci": ("AD-1", "AD-2", "AD-3")}
+TYPES = {
+    "aws": ("m5.large", "c5.large", "r5.large"),
+    "oci": ("VM.Standard.E4.Flex", "VM.Standard.E5.Flex", "VM.Standard3.Flex"),
+}
+MACHINES = {"aws": {"image": "ami-12c6146b"}, "oci": {"image": "image-1", "subnets": ["subnet-1"]}}
+STEP_SECONDS = 5.0
+
+
+class Agent:
+    """Starts every job, and stops it immediately unless `stops` is false."""
+
+    def __init__(self, made: Made) -> None:
+        self.made = made
+        self.node = made.tags[NODE_TAG]
+        self.stops = True
+        self.commands: list[Command] = []
+        self.instances: dict[str, Instance] = {}
+        self.reports = 0
+
+    def deliver(self, command: Command) -> None:
+        self.commands.append(command)
+
+    def close(self, reason: str) -> None:
+        return
+
+    def carry_out(self, command: Command, now: float) -> Instance | None:
+        """The instance to report, if it has changed."""
+        match command:
+            case StartJob():
+                identity = (command.job_uid, command.instance, command.instance_key, self.node, command.attempt)
+                changed = Instance(*identity, "ready", started_at=now, ready_at=now, at=now, job=command.job)
+            case StopJob() if self.stops and command.instance in self.instances:
+                changed = replace(self.instances[command.instance], state="exited", signal=15, at=now)
+            case _:
+                return None
+        self.instances[changed.id] = changed
+        return changed
+
+
+class CascadeStage:
+    def __init__(self, kind: str, clouds: Clouds) -> None:
+        self.kind = kind
+        self.zones, self.types = ZONES[kind], TYPES[kind]
+        self.clock = Ticking()
+        self.site: Site = Ec2(self.clock) if kind == "aws" else OciSite(self.clock)
+        clouds.doors[kind].site = self.site
+        self.world = self.site.world
+        self.boots: Callable[[Made], bool] = lambda _made: True
+        """Whether an instance's agent connects, which it then does at the next step."""
+        self.agents: dict[str, Agent] = {}
+        """By node."""
+        self._cloud = clouds.client(kind)
+        self.store = Store.in_memory(self.clock)
+        self.restart()
+
+    def restart(self) -> None:
+        """A new server, which remembers nothing. Only before the first agent has connected."""
+        self.driver = MachineDriver(self._cloud, self.clock, fleet=FLEET, join_token=join_token)
+        self._connections = Connections()
+        self._manager = Manager(
+            self.store,
+            self.clock,
+            {controller.kind: controller for controller in CONTROLLERS},
+            [self.driver, AgentDriver(self._connections)],
+            scheduling=Scheduling(clouds=frozenset({self.kind}), agents="server.invalid:7443"),
+        )
+        self._manager.take_over()
+        self._manager.fleet.hydrate()
+        self.store.add_commit_hook(self._manager.passes)
+        self._facts = AgentFacts(self.store, machine_token=join_token)
+        self.audit = MachineAudit(self.store, self.clock, [self.driver])
+        self._booting = BootWatch(self.store, RetryingWriter(self.store, self.clock), [self.driver])
+        self._poll_at = self.clock.time + POLL_SECONDS
+
+    def tier(self, name: str, *, zones: slice = slice(1), types: int = 1, **fields: Any) -> Document:
+        size = {"totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096}
+        return {
+            "name": name,
+            "kind": self.kind,
+            "scaleOut": "elastic",
+            "region": REGIONS[self.kind],
+            "zones": list(self.zones[zones]),
+            "machine": MACHINES[self.kind],
+            "candidateInstanceTypes": [{"instanceType": name, **size} for name in self.types[:types]],
+            **fields,
+        }
+
+    def apply(self, *tiers: Document, job: Document | None = None, **pool: Any) -> None:
+        """Create the pool and one job. No launch is sent before the next `run` or `settle`."""
+        self.store.write(lambda tx: resources.create(tx, POOL, {"tiers": list(tiers), **pool}))
+        self.store.write(lambda tx: resources.create(tx, BUNDLE, a_bundle(job or a_job_entry())))
+
+    def run(self, seconds: float, until: Callable[[], object] | None = None, step: float = STEP_SECONDS) -> None:
+        """Let this much time pass. With `until`, stop once it holds, and fail if it does not in time."""
+        end = self.clock.time + seconds
+        self.settle()
+        while not (until and until()) and self.clock.time < end:
+            self.clock.time += step
+            self._follow_instances()
+            self._facts.heartbeats(sorted(self._connections.nodes()))
+            if self.clock.time >= self._poll_at:
+                self._poll_at = self.clock.time + POLL_SECONDS
+                self._booting.poll()
+            self.settle()
+        assert until is None or until(), self.text(JOB if self.get(JOB) else POOL)
+
+    def settle(self) -> None:
+        """Do everything that is due now."""
+        for _ in range(500):
+            if not (self._carry_out_effects() or self._answer_commands() or self._has_due_keys()):
+                return
+        raise AssertionError("the controllers do not come to rest")
+
+    def get(self, ref: Ref) -> Any:
+        with self.store.read() as tx:
+            return resources.find(tx, ref)
+
+    def nodes(self) -> list[Any]:
+        with self.store.read() as tx:
+            return list(resources.list_all(tx, "node"))
+
+    def is_running(self) -> bool:
+        return bool(self.get(JOB).status.phase == "running")
+
+    def launched(self) -> list[tuple[str, str | None]]:
+        """The tier and zone of every instance that ever existed."""
+        return [(made.tags[TIER_TAG], made.request.zone) for made in self.world.made.values()]
+
+    def degraded(self) -> tuple[str, str] | None:
+        condition = conditions.find(self.get(POOL).status.conditions, "ProviderDegraded")
+        return (condition.reason, condition.message) if condition and condition.status == "True" else None
+
+    def why(self, ref: Ref) -> Reasons:
+        with self.store.read() as tx:
+            resource = resources.get(tx, ref)
+            is_pending = isinstance(resource, Job) and resource.status.phase == "pending"
+            plan = explain(tx, resource, self._manager.fleet, self._manager.started_at) if is_pending else None
+            return why(tx, resource, plan)
+
+    def text(self, ref: Ref) -> str:
+        """Everything that `why` says."""
+        reasons = self.why(ref)
+        rows = (row for section in reasons.sections for row in (section.title, *section.rows))
+        return "\n".join((reasons.sentence, *(r if isinstance(r, str) else "  ".join(r) for r in rows), *reasons.steps))
+
+    def _carry_out_effects(self) -> bool:
+        busy = False
+        for provider, workers in zip((self.kind, effects.AGENTS), self._manager.effects, strict=True):
+            for claim in self.store.write(partial(effects.claim, provider=provider, limit=100, token=self.clock.token)):
+                workers.run(claim)
+                busy = True
+        return busy
+
+    def _answer_commands(self) -> bool:
+        commands = [(agent, agent.commands.pop(0)) for agent in self.agents.values() for _ in list(agent.commands)]
+        for agent, command in commands:
+            assert isinstance(command, StartJob | StopJob)
+            self._connections.settle(agent.node, command.effect, Applied(command.instance))
+            workers = self._manager.effects[1]
+            workers._store_all(workers._take_answered())
+            if (instance := agent.carry_out(command, self.clock.time)) is not None:
+                agent.reports += 1
+                self._facts.report(agent.node, agent.reports, instance)
+        return bool(commands)
+
+    def _has_due_keys(self) -> bool:
+        with self.store.read() as tx:
+            return bool(queue.due_keys(tx, 1))
+
+    def _follow_instances(self) -> None:
+        for made in self.world.standing:
+            if made.tags[NODE_TAG] not in self.agents and self.boots(made):
+                agent = self.agents[made.tags[NODE_TAG]] = Agent(made)
+                inventory = Inventory(2000, 2, 4096, f"10.0.0.{len(self.agents)}", made.request.zone or "")
+                hello = Hello(agent.node, "boot-1", inventory, join_token=join_token(made.tags[EFFECT_TAG]))
+                self._connections.register(agent.node, agent)
+                assert isinstance(self._facts.hello(hello), Welcomed)
+                self._facts.hurry_all([agent.node])
+        for agent in self.agents.values():
+            if agent.made.ended and self._connections.unregister(agent.node, agent):
+                self._facts.disconnected(agent.node)
+
+
+@contextmanager
+def cascade(kind: str, clouds: Clouds) -> Iterator[CascadeStage]:
+    stage = CascadeStage(kind, clouds)
+    try:
+        yield stage
+    finally:
+        stage.store.close()
