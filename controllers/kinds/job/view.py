@@ -9,7 +9,7 @@ from rmctl.controllers import placement_requests
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.kinds.job import messages
-from rmctl.controllers.kinds.job.recovery import last_exit_of, recent_refusals
+from rmctl.controllers.kinds.job.recovery import known_refusals, last_exit_of, recent_refusals
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_secret
@@ -406,7 +406,7 @@ def placement_request(
     )
     lost = dict(lost_races or {})
     again = frozenset(avoided) if status.excluded_reason == messages.RECOVERING else frozenset()
-    refusals = status.refusals if now is None else recent_refusals(status, now)
+    refusals = status.refusals if now is None else known_refusals(status, now)
     refused = {refusal.node: f"{messages.REFUSED}{refusal.reason}" for refusal in refusals}
     if status.plans or not again:
         again |= view.unheard - refused.keys()
