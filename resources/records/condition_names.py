@@ -6,6 +6,7 @@ CONDITION_NAMES = frozenset(
     """
     Abortable Aborted Active AgentFailed AllHeld AllRunning AtMaxNodes AtTarget Available BackingOff BackupNotRunning
     BackupRunning BadCredentials BeforePointOfNoReturn BlackHole Booked Booting Broken Busy Cancelled CapacityShort
+    BootTimeout
     Churn Closed Completed Connected Cordoned CrashLooping DataLost Dedicated DefinitionUnusable Deleting
     DevicesUnhealthy Done Dormant Draining Dropped EffectDeferred EffectUnknown Expired FilesRefused Finished Flapping
     Guaranteed HasCapacity Ignored ImagesPrefetched Interrupted InterruptiblePrimary InvalidShape InvalidSpec
@@ -14,10 +15,10 @@ CONDITION_NAMES = frozenset(
     NotShared NotStarted NotYet Open OutOfStock Overclaimed Partial PastPointOfNoReturn Paused Placed Preempted
     Preempting PrimaryRunning ProviderDegraded ProvisionedTooOften Provisioning PullFailed Pulling Quiet Ready
     Rebalance Reclaims ReconcileFailed Recovered Recovering Rejections Reloading RemediationHeld RepeatedExit
-    ReplacedTooOften ReplacementFailed Replacing ResilienceDegraded RestartCeiling RollingOut RolloutFailed RunFailed
-    RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling SpotInterruption
-    Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable Underflow
-    Unhealthy Unreachable Unschedulable Waiting Watching Withdrawn ZoneUnknown
+    ReplacedTooOften ReplacementFailed Replacing ResilienceDegraded RestartCeiling Retained RollingOut RolloutFailed
+    RunFailed RunMissed RunOverdue Running SameAz SameCloud SameNode Schedulable Scheduled Silent SpendCeiling
+    SpotInterruption Stalled Starting Stopping StrongerReservation TerminateFailed Terminating Throttled Undeliverable
+    Underflow Unhealthy Unreachable Unschedulable Volumes Waiting Watching Withdrawn ZoneUnknown
     CatalogDegraded LookupFailed NoMatchingTypes
     """.split()
 )

@@ -387,6 +387,7 @@ sold_out = Table(
     Column("until", Double, nullable=False),
     Column("reason", Text, nullable=False),
     Column("code", Text),
+    Column("wasted_seconds", Double),
 )
 catalogs = Table(
     "catalogs",
