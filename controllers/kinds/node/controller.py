@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from rmctl.controllers import kept_volumes
 from rmctl.controllers.kinds.node import (
     backoff,
     capacity,
@@ -31,6 +32,7 @@ from rmctl.resources.conditions import condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, NoSchedule, SpareStatus
 from rmctl.resources.kinds.node_service import PROJECT, SERVICES_FINALIZER, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool
@@ -79,6 +81,8 @@ class NodeView:
     """The node services by the name of the job that each has or could have here."""
     service_jobs: Collection[str] = ()
     """Those of these jobs that exist."""
+    volume_jobs: Sequence[Job] = ()
+    """The jobs whose volumes keep its instance from being terminated as idle."""
 
 
 class NodeController:
@@ -116,6 +120,7 @@ class NodeController:
             interruption=interrupted.find_interruption(resource, reader),
             services=services,
             service_jobs=[name for name in services if reader.find(Ref("job", name, PROJECT)) is not None],
+            volume_jobs=kept_volumes.observe(resource, allocations, reader),
         )
 
     def decide(self, resource: Node, view: NodeView, facts: Facts) -> Decision:
@@ -233,7 +238,7 @@ class NodeController:
         )
         gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
         ended = gone and (terminate is not None or life.phase == "terminated")
-        return Decision(
+        decision = Decision(
             status,
             rooms=capacity.rooms(node, view.facts, devices),
             blocks=schedulable.block_changes(reasons, view.blocks, node.name),
@@ -245,7 +250,7 @@ class NodeController:
             ),
             cancel=(*(() if awaited is None else awaited.cancel), *prefetch.cancel),
             sold_out=_avoided(node, view, devices, facts.now) if awaited is None else awaited.backoffs,
-            drains=termination.drains(node, view.drain, claims, idle=idle),
+            drains=termination.drains(node, view.drain, claims, idle=idle and not view.volume_jobs),
             finalizers=() if ended else _finalizers(node, view.allocations),
             remove=ended,
             events=(
@@ -274,6 +279,7 @@ class NodeController:
                 facts.now,
             ),
         )
+        return kept_volumes.report(decision, node, view.volume_jobs if idle else ())
 
 
 def _launch_view(view: NodeView) -> launch.LaunchView:
