@@ -77,6 +77,7 @@ class InterruptionView:
     jobs: Mapping[Ref, Job] = field(default_factory=dict)
     """Those jobs, and the ones that were here in an earlier pass."""
     holds_volumes: bool = False
+    """Only read for a new notice."""
 
 
 class InterruptionController:
@@ -94,6 +95,7 @@ class InterruptionController:
         drain = reader.find(Ref("drain", resource.name))
         claims = (claim for claim in reader.allocations(node=resource.name) if not claim.service)
         owners = {claim.owner for claim in claims if claim.owner.kind == "job"}
+        is_new_notice = resource.status.observed_generation != resource.generation
         return InterruptionView(
             node=node,
             pool=pool if isinstance(pool, Pool) else None,
@@ -105,7 +107,7 @@ class InterruptionController:
             here=owners,
             living={one.uid for one in reader.instances(node=resource.name) if one.alive},
             jobs=_find_jobs(owners | known, reader),
-            holds_volumes=_holds_volumes(node, reader),
+            holds_volumes=is_new_notice and bool(reader.jobs_with_volumes_on(node.name)),
         )
 
     def decide(self, resource: Interruption, view: InterruptionView, facts: Facts) -> Decision:
@@ -129,11 +131,6 @@ class InterruptionController:
 
 def _find_jobs(refs: Collection[Ref], reader: Reader) -> dict[Ref, Job]:
     return {ref: job for ref in sorted(refs) if isinstance(job := reader.find(ref), Job)}
-
-
-def _holds_volumes(node: Node, reader: Reader) -> bool:
-    jobs = _find_jobs({claim.owner for claim in reader.allocations(node=node.name)}, reader)
-    return any(job.status.data_node == node.name for job in jobs.values())
 
 
 def drain_end(spec: InterruptionSpec, noticed_at: float) -> float:

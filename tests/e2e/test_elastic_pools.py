@@ -166,23 +166,25 @@ def test_a_tier_without_a_region_gets_its_machines_in_that_of_the_settings(cloud
     fleet, site = cloud
     bare = FLEET.replace("      region: eu-central-1\n", "").replace("      zones: [eu-central-1a]\n", "")
     assert fleet.rmctl("apply", "-f", "-", stdin=bare).code == 0
-    until(lambda: launches(site))
+    until(lambda: site.world.standing)
     assert [machine.region for machine in site.world.standing] == ["eu-central-1"]
 
 
 @pytest.mark.req("F27")
 def test_jobs_leave_a_machine_that_is_late_and_it_takes_new_ones_once_it_comes(cloud):
     fleet, site = cloud
+    assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
+    until(lambda: [node["status"]["phase"] for node in get(fleet, "nodes")["items"]] == ["booting"])
     hasty = FLEET.replace("      idleSeconds: 2\n", "      idleSeconds: 0\n      provisionTimeoutMs: 1000\n")
     assert fleet.rmctl("apply", "-f", "-", stdin=hasty).code == 0
-    first, *_ = until(lambda: found if len(found := launches(site)) == 3 else [])
+    (first,) = launches(site)
     until(lambda: get(fleet, "job/web/primary/app")["status"]["phase"] == "pending")
     found = get(fleet, "job/web/primary/app")["status"]
-    assert found["attempt"] <= 4, "it was placed on a machine that was late"
+    assert found["attempt"] == 2, "it was placed on a machine that was late"
     node = boot(fleet, first)
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0
     assert {job["status"]["node"] for job in get(fleet, "jobs")["items"]} == {node}
-    assert len(launches(site)) == 3
+    assert len(launches(site)) == 1
 
 
 def test_a_job_with_a_gpu_leaves_a_machine_that_comes_without_and_runs_on_one_that_has_it(cloud):

@@ -45,6 +45,7 @@ class Stage:
     heard: float = NOW
     started: float = 0.0
     now: float = NOW
+    holds_volumes: bool = False
 
     def run(self, after: float = 0.0) -> Decision:
         self.now += after
@@ -58,6 +59,7 @@ class Stage:
             blocks=tuple(self.rows),
             here=self.here,
             living=self.living,
+            holds_volumes=self.holds_volumes,
             jobs={ref: self.jobs[ref] for ref in {*self.here, *(one.ref for one in known)} if ref in self.jobs},
         )
         decision = InterruptionController().decide(self.interruption, view, Facts(now=self.now))
@@ -129,6 +131,14 @@ def test_the_drain_gets_the_strategies_and_the_reason_of_the_notice():
         "whenEmpty": "keep",
         "strategies": {"ch/primary/web": "overlap"},
     }
+
+
+@pytest.mark.parametrize(("holds_volumes", "when_empty"), [(False, "terminate"), (True, "keep")])
+def test_a_launched_instance_is_terminated_by_its_drain_unless_it_holds_volumes(holds_volumes: bool, when_empty: str):
+    on = replace(interrupted(kind="rebalance"), node=a_node(provider="aws"), holds_volumes=holds_volumes)
+    [request] = on.run().drains
+    assert isinstance(request, RequestDrain)
+    assert request.spec["whenEmpty"] == when_empty
 
 
 @pytest.mark.req("F295", "F296", "F299", "F383")

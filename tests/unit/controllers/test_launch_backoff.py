@@ -1,0 +1,105 @@
+"""What a failed launch closes, and for how long."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from rmctl.controllers.kinds.node import backoff, launch
+from rmctl.controllers.kinds.node.backoff import LaunchFailure
+from rmctl.controllers.supply import Supply
+from rmctl.resources.kinds.node import MachineStatus, Node, NodeStatus
+from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.machine import SoldOut
+from tests.support.controllers_node import NOW, a_node
+
+EC2 = {"m6i.large": 2, "m6i.xlarge": 4, "c6i.xlarge": 4, "i4i.2xlarge": 8, "inf2.xlarge": 4, "g5.xlarge": 4}
+OCI = {"VM.Standard2.1": 2, "VM.Standard2.2": 4, "VM.Standard2.4": 8, "VM.Standard.E4.Flex": 8}
+
+
+def a_pool(*names: str, kind: str = "aws") -> PoolSpec:
+    sizes = EC2 if kind == "aws" else OCI
+    types = [{"instanceType": name, "totalCapacity": vcpus, "totalCores": vcpus} for name, vcpus in sizes.items()]
+    machine = {"image": "image", **({"subnets": ["net"]} if kind == "oci" else {})}
+    tier = {"kind": kind, "scaleOut": "elastic", "zones": ["a", "b"], "candidateInstanceTypes": types}
+    return PoolSpec.model_validate({"tiers": [{"name": name, "machine": machine, **tier} for name in names]})
+
+
+def launched(pool: PoolSpec, tier: str = "one") -> Node:
+    instance_type = pool.tiers[0].candidate_instance_types[1].instance_type
+    node = a_node(provider=pool.tiers[0].kind, tier=tier, instanceType=instance_type, zone="a")
+    return replace(node, status=NodeStatus(machine=MachineStatus(ordered_at=NOW)))
+
+
+def closed(entries: tuple[SoldOut, ...], now: float = NOW) -> list[tuple[str, str, str, float]]:
+    return [(entry.tier, entry.instance_type, entry.place, entry.until - now) for entry in entries]
+
+
+def fail(pool: PoolSpec, code: str, seconds: float = 0, *known: SoldOut, tier: str = "one") -> tuple[SoldOut, ...]:
+    failure = LaunchFailure(code, "the provider's words", "", accepted=code == "BOOT_TIMEOUT")
+    return backoff.after(failure, seconds, launched(pool, tier), pool, Supply(sold_out=known), NOW)
+
+
+@pytest.mark.parametrize(
+    ("kind", "code", "types", "place", "seconds"),
+    [
+        ("aws", "NO_CAPACITY", ["m6i.xlarge"], "a", 180),
+        ("aws", "TERMINATED", ["m6i.xlarge"], "a", 180),
+        ("aws", "INVALID", ["m6i.xlarge"], "a", 300),
+        ("aws", "NOT_OFFERED", ["m6i.xlarge"], "a", 21_600),
+        ("aws", "SUBNET_FULL", [""], "a", 180),
+        ("oci", "SUBNET_FULL", [""], "", 180),
+        ("aws", "QUOTA", ["m6i.xlarge", "c6i.xlarge", "i4i.2xlarge"], "", 600),
+        ("oci", "QUOTA", ["VM.Standard2.2", "VM.Standard2.4"], "a", 600),
+        ("aws", "CREDENTIALS", [""], "", 300),
+        ("aws", "UNREACHABLE", [""], "", 180),
+    ],
+)
+def test_a_failure_closes_what_it_concerns(kind: str, code: str, types: list[str], place: str, seconds: int) -> None:
+    assert closed(fail(a_pool("one", "two", kind=kind), code)) == [("one", name, place, seconds) for name in types]
+
+
+def test_a_backoff_lasts_until_the_other_options_have_had_their_turn() -> None:
+    assert closed(fail(a_pool("one"), "NO_CAPACITY", 10)) == [("one", "m6i.xlarge", "a", 180 + 11 * 10)]
+    assert closed(fail(a_pool("one"), "BOOT_TIMEOUT", 600)) == [("one", "", "a", 300 + 600)]
+
+
+def test_a_tier_is_skipped_once_its_failures_add_up_and_again_at_each_later_failure() -> None:
+    pool = a_pool("one", "two")
+    earlier = SoldOut("local", "one", "m6i.large", "a", NOW + 100, "none left", "NO_CAPACITY", wasted_seconds=110)
+    assert [entry.code for entry in fail(pool, "NO_CAPACITY", 9, earlier)] == ["NO_CAPACITY"]
+    skipped, _ = fail(pool, "NO_CAPACITY", 10, earlier)
+    assert skipped == SoldOut("local", "one", "", "", NOW + 60, "later tiers are tried first: none left", "SKIPPED")
+    assert fail(pool, "NO_CAPACITY", 500, replace(earlier, wasted_seconds=120), tier="two")[:-1] == (skipped,)
+
+
+def test_a_failure_never_shortens_a_backoff() -> None:
+    refused = SoldOut("local", "one", "", "", NOW + 290, "bad key", "CREDENTIALS")
+    assert fail(a_pool("one", "two"), "UNREACHABLE", 200, refused) == ()
+
+
+@pytest.mark.parametrize(
+    ("effect", "age", "codes", "withdrawn"),
+    [
+        ({"code": "LATER", "attempts": 6}, 59, [], False),
+        ({"code": "LATER", "attempts": 6}, 60, ["UNREACHABLE"], True),
+        ({"code": "UNKNOWN", "attempts": 1}, 60, [], False),
+        ({"code": "THROTTLED", "attempts": 9}, 599, [], False),
+        ({"code": "THROTTLED", "attempts": 9}, 600, ["THROTTLED"], True),
+        ({"code": "NO_CAPACITY", "attempts": 2}, 0, ["NO_CAPACITY"], True),
+        ({"attempts": 0}, 600, [], True),  # the server is paused
+    ],
+)
+def test_when_an_open_launch_is_given_up(effect: dict[str, Any], age: int, codes: list[str], withdrawn: bool) -> None:
+    pool = a_pool("one")
+    node = launched(pool)
+    record = EffectRecord("n", "run/1", node.ref, "RunMachine", "aws", node.name, 1, "", {}, "pending", 0, NOW)
+    view = launch.LaunchView(pool, replace(record, **effect), has_claims=True)
+    result = launch.assess(node, view, NOW + age)
+    assert [entry.code for entry in result.backoffs] == codes
+    assert (result.cancel, bool(result.status.problem)) == (("run/1",) * withdrawn, withdrawn)
+    again = launch.assess(replace(node, status=NodeStatus(machine=result.status)), view, NOW + age)
+    assert again.backoffs == ()
