@@ -46,7 +46,7 @@ def _pool(pool: Document, _world: World) -> list[Pair]:
             pairs += [("Price", format_price(found["pricePerHour"])), BLANK]
         for place in found.get("backoff") or ():
             where = f" in {place['zone']}" if place.get("zone") else ""
-            until = f"{place.get('instanceType')}{where} until {time_of_day(place.get('until'))}"
+            until = f"{place.get('instanceType') or 'all types'}{where} until {time_of_day(place.get('until'))}"
             pairs += [("Refused", until), ("Because", str(place.get("reason") or "-"))]
     spend = status(pool).get("spend")
     if spend:
