@@ -192,6 +192,8 @@ class MachineStatus(Frozen):
     """Why the instance will not be ready in time, so that its jobs are scheduled elsewhere."""
     trouble: Trouble | None = None
     """Why calls to the provider are currently failing."""
+    unreachable_since: Instant | None = None
+    """Since when every attempt to launch the instance has gone unanswered."""
 
 
 class NodeStatus(Status):

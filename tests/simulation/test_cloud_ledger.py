@@ -31,6 +31,7 @@ SPEC: Document = {
     "instanceType": "m",
     "region": "eu-central-1",
     "zone": "zone-a",
+    "spare": {},  # a launch that no job is waiting for would not be repeated
 }
 WORKERS = 8
 """As many as a server has by default."""

@@ -63,8 +63,10 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
     tier = tier_of(node, view.pool)
     if effect.state == "applied" and status.booting_since is None:
         status = status.model_copy(update={"booting_since": now})
-    backoffs = backoff.while_unreachable(node, view.supply, now) if _is_unreachable(effect) else ()
-    if not status.problem and (failure := _failure(node, effect, tier, now - status.ordered_at)) is not None:
+    unreachable_since = (status.unreachable_since or now) if _is_unreachable(effect) else None
+    status = status.model_copy(update={"unreachable_since": unreachable_since})
+    backoffs = () if unreachable_since is None else backoff.while_unreachable(node, view.supply, now)
+    if not status.problem and (failure := _failure(node, effect, tier, status, now)) is not None:
         seconds = now - max(status.ordered_at, view.server_started_at)  # downtime is not the provider's
         backoffs = backoff.after(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
         status = _with_problem(status, failure.problem)
@@ -83,7 +85,7 @@ def _begin(node: Node, view: LaunchView, status: MachineStatus) -> Launch:
     return Launch("prospective", status, ready, effects=() if node.deleting else (effect,))
 
 
-def _failure(node: Node, effect: EffectRecord, tier: Tier, age_seconds: float) -> LaunchFailure | None:
+def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> LaunchFailure | None:
     """A refusal counts even while the effect stays open because an earlier call may still succeed."""
     provider, timeout = node.spec.provider, tier.provision_timeout_seconds
     error = effect.error or effect.code or "no reason given"
@@ -94,9 +96,10 @@ def _failure(node: Node, effect: EffectRecord, tier: Tier, age_seconds: float) -
         message = f"{effect.external_ref} ended before its agent connected" + (f": {reason}" if reason else "")
         code = node.annotations.get(END_CODE_ANNOTATION, "TERMINATED")
         return LaunchFailure(code, reason or message, message, accepted=True)
-    if _is_unreachable(effect) and age_seconds >= min(UNREACHABLE_SECONDS, timeout):
+    since, last_attempt_at = status.unreachable_since, effect.started_at or 0.0
+    if since is not None and last_attempt_at - since >= UNREACHABLE_SECONDS:  # time in a backlog proves nothing
         return LaunchFailure(UNREACHABLE, error, f"{provider} is not responding: {error}")
-    if age_seconds < timeout or (not effect.final and not effect.attempts):
+    if now < status.ordered_at + timeout or (not effect.final and not effect.attempts):
         return None
     within = f"within {format_duration(timeout)}"
     if effect.state == "applied":
@@ -129,9 +132,7 @@ def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatu
         return Launch("prospective", status, ready, cancel=() if effect.cancelled else (effect.key,))
     if effect.state != "applied":
         error = f": {effect.error}" if effect.error else ""
-        launch = _waiting("prospective", status, tier, f"its machine is being started{error}", now)
-        gives_up_at = status.ordered_at + min(UNREACHABLE_SECONDS, tier.provision_timeout_seconds)
-        return replace(launch, next_check=gives_up_at) if now < gives_up_at else launch
+        return _waiting("prospective", status, tier, f"its machine is being started{error}", now)
     if effect.cancelled or ENDED_ANNOTATION in node.annotations:
         return Launch("booting", status, failed, terminate=Terminate(issued_at=now, reason=status.problem))
     return _waiting("booting", status, tier, f"{effect.external_ref} boots", now)

@@ -1,4 +1,4 @@
-"""The termination of a node's instance. It is requested again and again until the instance is known to be gone."""
+"""The termination of a node's instance, which is requested until the instance is known to be gone."""
 
 from __future__ import annotations
 

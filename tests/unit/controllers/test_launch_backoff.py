@@ -31,7 +31,7 @@ def a_pool(*names: str, kind: str = "aws") -> PoolSpec:
 def launched(pool: PoolSpec, tier: str = "one") -> Node:
     instance_type = pool.tiers[0].candidate_instance_types[1].instance_type
     node = a_node(provider=pool.tiers[0].kind, tier=tier, instanceType=instance_type, zone="a")
-    return replace(node, status=NodeStatus(machine=MachineStatus(ordered_at=NOW)))
+    return replace(node, status=NodeStatus(machine=MachineStatus(ordered_at=NOW, unreachable_since=NOW)))
 
 
 def closed(entries: tuple[SoldOut, ...], now: float = NOW) -> list[tuple[str, str, str, float]]:
@@ -84,9 +84,10 @@ def test_a_failure_never_shortens_a_backoff() -> None:
 @pytest.mark.parametrize(
     ("effect", "age", "codes", "withdrawn"),
     [
-        ({"code": "LATER", "attempts": 6}, 59, [], False),
-        ({"code": "LATER", "attempts": 6}, 60, ["UNREACHABLE"], True),
-        ({"code": "UNKNOWN", "attempts": 1}, 60, [], False),
+        ({"code": "LATER", "attempts": 6, "started_at": NOW + 59}, 59, [], False),
+        ({"code": "LATER", "attempts": 6, "started_at": NOW + 60}, 60, ["UNREACHABLE"], True),
+        ({"code": "UNKNOWN", "attempts": 2, "started_at": NOW}, 599, [], False),  # its retry is in a backlog
+        ({"code": "UNKNOWN", "attempts": 2, "started_at": NOW}, 600, ["UNREACHABLE"], True),
         ({"code": "THROTTLED", "attempts": 9}, 599, [], False),
         ({"code": "THROTTLED", "attempts": 9}, 600, ["THROTTLED"], True),
         ({"code": "NO_CAPACITY", "attempts": 2}, 0, ["NO_CAPACITY"], True),
