@@ -43,7 +43,8 @@ def interrupt(
     """Act as if the provider had announced that it takes the machines of nodes away.
 
     Their jobs move to other nodes until 30 seconds before the deadline; then those that are left end. Losses do not
-    count as restarts. Machines that are still there 5 minutes after the deadline take jobs again.
+    count as restarts. Instances that rmctl launched are then terminated, unless they hold volumes. Other machines that
+    are still there 5 minutes after the deadline take jobs again.
     """
     session: Session = context.obj
     form = session.output("json", "yaml", "name")

@@ -26,13 +26,13 @@ AT_ONCE = 20
 KILLS = 3
 SPEC: Document = {
     "pool": "local",
-    "tier": "cloud",
     "provider": "aws",
     "instanceType": "m",
+    "instance": {"shape": {"instanceType": "m", "totalCapacity": 4, "totalCores": 4}, "machine": {"image": "ami-1"}},
     "region": "eu-central-1",
     "zone": "zone-a",
-    "spare": {},  # a launch that no job is waiting for would not be repeated
 }
+"""Without a tier, since a tier does not repeat a launch that no job is waiting for."""
 WORKERS = 8
 """As many as a server has by default."""
 POOL: Document = {
@@ -116,7 +116,7 @@ def test_a_node_that_is_deleted_during_its_launch_stays_until_its_machine_has_en
     cloud = world.machines.cloud
     assert cloud is not None
     world.machines.settle_seconds = SETTLE_SECONDS
-    cloud.faults["launch"].append(Fault("UNKNOWN", happens, late_seconds=30.0))
+    cloud.faults["launch"].append(Fault("UNKNOWN", happens, late_seconds=32.5))  # between two lookups
 
     def story() -> None:
         write(world, partial(order, numbers=[1]))

@@ -296,7 +296,8 @@ def test_rows_keep_the_instant_they_began() -> None:
 
 
 def test_a_machine_of_a_cloud_is_ordered() -> None:
-    on = NodeStage(a_node(provider="aws"), facts=None)
+    instance = {"shape": {"instanceType": "m", "totalCapacity": 2, "totalCores": 2}, "machine": {"image": "ami-1"}}
+    on = NodeStage(a_node(provider="aws", instance=instance), facts=None)
     assert [effect.kind for effect in on.run().effects] == ["RunMachine"]
     assert on.said() == ("False", "Provisioning", "its machine is ordered")
 
