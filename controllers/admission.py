@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
+from rmctl.controllers import job_warnings
 from rmctl.controllers.expansion import Expected, expand, template_names
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.service_jobs import expand_service, in_service, template_name
@@ -20,6 +21,7 @@ from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.interruption import InterruptionSpec
 from rmctl.resources.kinds.job_entry import SecretKey, member_name
 from rmctl.resources.kinds.job_references import PREFIX, JobReference, job_references
+from rmctl.resources.kinds.launch_rules import launch_warnings
 from rmctl.resources.kinds.node import NodeSpec, SpareSpec
 from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
 from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, LEAST_FENCE_SECONDS, Disconnect, PoolSpec
@@ -31,6 +33,7 @@ from rmctl.resources.names import ROLES, Ref
 from rmctl.resources.records.condition_names import CONDITION_NAMES
 from rmctl.resources.resource import Spec
 from rmctl.resources.substitution import PARAMETER, RUN_TIME, reference_names
+from rmctl.resources.type_patterns import is_pattern, matches
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 NODE_SERVICES = "nodeServices"
@@ -93,8 +96,9 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
         problems, warnings = _alert(ref, spec, lookups)
     elif isinstance(spec, PoolSpec):
         problems, warnings = _pool_itself(ref, spec, lookups), _tiers_without_machine(spec)
+        warnings += launch_warnings(spec)
     else:
-        problems = rule(ref, spec, lookups) if rule else []
+        problems, warnings = rule(ref, spec, lookups) if rule else [], job_warnings.of_spec(spec)
     if problems:
         raise Invalid(problems)
     return warnings
@@ -117,7 +121,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
         problems += _parameters(ref, jobs, lookups) + _schedules(ref, jobs, lookups) + _addresses(spec, jobs)
     except Invalid as invalid:
         return [*problems, *invalid.errors], []
-    return problems, _awaited_jobs(ref, jobs, lookups)
+    return problems, _awaited_jobs(ref, jobs, lookups) + job_warnings.of_bundle(jobs)
 
 
 def _name_of_service(ref: Ref, lookups: Lookups) -> list[FieldError]:
@@ -415,11 +419,12 @@ def _spare_shape(spec: SparePoolSpec, pool: PoolSpec) -> list[FieldError]:
     tier = pool.elastic_tier
     if tier is None:
         return []
-    types = [shape.instance_type for shape in tier.candidate_instance_types]
+    types, patterns = [shape.instance_type for shape in tier.candidate_instance_types], tier.instance_types
     where = f"of tier {tier.name}, the first elastic one of pool {spec.pool}"
     problems = []
-    if spec.shape.instance_type not in types:
-        message = f'"{spec.shape.instance_type}" is not one {where}: {", ".join(types)}'
+    is_selected = matches(spec.shape.instance_type, patterns) and not is_pattern(spec.shape.instance_type)
+    if spec.shape.instance_type not in types and not is_selected:
+        message = f'"{spec.shape.instance_type}" is not one {where}: {", ".join((*types, *patterns))}'
         problems.append(FieldError("spec.shape.instanceType", message))
     if tier.region not in (None, spec.shape.region):
         message = f'"{spec.shape.region}" is not that {where}: {tier.region}'

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from rmctl.controllers.current_catalogs import current_catalogs
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.fleet import Fleet
@@ -27,7 +28,7 @@ from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, resources
 from rmctl.store.auth import secrets
-from rmctl.store.capacity import device_bookings, ledger, move_slots
+from rmctl.store.capacity import device_bookings, ledger, move_slots, volumes
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
@@ -71,6 +72,9 @@ class SnapshotReader:
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)
+
+    def jobs_with_volumes_on(self, node: str) -> Sequence[Job]:
+        return volumes.list_jobs_on(self._tx, node)
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)
@@ -121,7 +125,7 @@ class SnapshotReader:
         return self._fleet.preempting(pool)
 
     def catalogs(self, pool: str) -> Mapping[str, TierCatalog]:
-        return {}
+        return current_catalogs(self._tx, pool, self.scheduling())
 
     def sold_out(self, pool: str) -> Sequence[SoldOut]:
         return machines.sold_out_places(self._tx, pool)

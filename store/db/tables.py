@@ -348,6 +348,8 @@ instances = Table(
     Column("handover", Text),
     Column("image_digest", Text),
     Column("cause", Text),
+    Column("cpus", Text),
+    Column("unpinned_reason", Text),
     Index("ix_instances_node", "node"),
 )
 move_slots = Table(
@@ -385,6 +387,18 @@ sold_out = Table(
     Column("until", Double, nullable=False),
     Column("reason", Text, nullable=False),
     Column("code", Text),
+    Column("wasted_seconds", Double),
+)
+catalogs = Table(
+    "catalogs",
+    metadata,
+    Column("pool", Text, primary_key=True),
+    Column("tier", Text, primary_key=True),
+    Column("revision", BigInteger, primary_key=True),
+    Column("document", Text, nullable=False),
+    Column("refreshed_at", Double),
+    Column("due_at", Double),
+    Column("failures", Integer, nullable=False),
 )
 pool_usage = Table(
     "pool_usage",

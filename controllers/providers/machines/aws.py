@@ -22,13 +22,18 @@ from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
+    MAX_CONSOLE_CHARS,
     NODE_TAG,
     READ_SECONDS,
     CallFailed,
     Cloud,
     Meaning,
+    unexpected,
     unreadable,
 )
+from rmctl.controllers.providers.machines.ec2_parameters import Template, run_parameters, template_error
+from rmctl.controllers.providers.machines.reservations import Reservation, reservation_refusals
+from rmctl.resources.kinds.launch_rules import SSM_PREFIX
 
 MEANINGS: Mapping[str, Meaning] = MappingProxyType(
     {
@@ -41,6 +46,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "InsufficientCapacityOnHost": "NO_CAPACITY",
         "UnfulfillableCapacity": "NO_CAPACITY",
         "ReservationCapacityExceeded": "NO_CAPACITY",
+        "InvalidCapacityReservationId.NotFound": "NO_CAPACITY",  # an expired reservation may no longer be listed
         "SpotMaxPriceTooLow": "NO_CAPACITY",
         "InsufficientFreeAddressesInSubnet": "SUBNET_FULL",
         "Unsupported": "NOT_OFFERED",
@@ -57,15 +63,20 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "AuthFailure": "CREDENTIALS",
         "AuthFailure.ServiceLinkedRoleCreationNotPermitted": "CREDENTIALS",
         "UnauthorizedOperation": "CREDENTIALS",
+        "AccessDeniedException": "CREDENTIALS",  # this and the next two are Systems Manager's
+        "UnrecognizedClientException": "CREDENTIALS",
+        "ExpiredTokenException": "CREDENTIALS",
         "SignatureDoesNotMatch": "CREDENTIALS",
         "ExpiredToken": "CREDENTIALS",
         "RequestExpired": "CREDENTIALS",
         "RequestLimitExceeded": "THROTTLED",
         "Throttling": "THROTTLED",
+        "ThrottlingException": "THROTTLED",
         "EC2ThrottledException": "THROTTLED",
         "IdempotentInstanceTerminated": "TERMINATED",
         "IdempotentParameterMismatch": "MISMATCH",
         "InvalidInstanceID.NotFound": "NOT_FOUND",
+        "IncorrectInstanceState": "LATER",
         "OperationNotPermitted": "PROTECTED",
         "InternalError": "UNKNOWN",
         "InternalFailure": "UNKNOWN",
@@ -81,6 +92,8 @@ NOT_SENT: tuple[tuple[type[Exception], Meaning], ...] = (
     (exceptions.NoCredentialsError, "CREDENTIALS"),
     (exceptions.PartialCredentialsError, "CREDENTIALS"),
     (exceptions.CredentialRetrievalError, "CREDENTIALS"),
+    (exceptions.TokenRetrievalError, "CREDENTIALS"),
+    (exceptions.SSOError, "CREDENTIALS"),
     (exceptions.ParamValidationError, "INVALID"),
     (exceptions.InvalidRegionError, "INVALID"),
     (exceptions.NoRegionError, "INVALID"),
@@ -118,7 +131,6 @@ STATES: Mapping[str, Any] = MappingProxyType({"pending": "starting", "stopping":
 ENDED = frozenset({"shutting-down", "terminated"})
 PAGE = 1000
 ROLE_ATTEMPTS = 2
-TAGGED = ("instance", "volume", "network-interface")
 
 
 class Aws(Cloud):
@@ -162,14 +174,20 @@ class Aws(Cloud):
             retries={"total_max_attempts": 1}, connect_timeout=CONNECT_SECONDS, read_timeout=read_seconds
         )
         self._lock = Lock()
-        self._clients: dict[str, Any] = {}
+        self._clients: dict[tuple[str, str], Any] = {}
+        self._templates: dict[tuple[str, str, int], Template] = {}
         self._root_devices: dict[tuple[str, str], str] = {}
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
-        with _failures():
-            client = self._client(request.region)
-            order = self._order(client, request, tags)
-            answer = client.run_instances(ClientToken=token, **order)
+        with _lookups():
+            template = self._template(request)
+            image = request.image or template.get("ImageId")
+            if not image and request.launch_template is not None:
+                raise template_error(request, "has no image; set one there, or set machine.image")
+            root_device = None if request.root_volume is None else self._root_device(request.region, image or "")
+        parameters = run_parameters(request, tags, template, root_device)
+        with reservation_refusals(request, self._reservation), _failures():
+            answer = self._client(request.region).run_instances(ClientToken=token, **parameters)
             return self._machine(request.region, answer["Instances"][0])
 
     def terminate(self, region: str, machine: str) -> None:
@@ -181,6 +199,17 @@ class Aws(Cloud):
 
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
         return self._list(region, {f"tag:{key}": value for key, value in tags.items()})
+
+    def console_output(self, region: str, machine: str) -> str:
+        with _failures():
+            client = self._client(region)
+            try:
+                response = client.get_console_output(InstanceId=machine, Latest=True)
+            except exceptions.ClientError as error:
+                if error.response["Error"].get("Code") != "UnsupportedOperation":
+                    raise
+                response = client.get_console_output(InstanceId=machine)  # only Nitro instances have a live console
+            return str(response.get("Output", ""))[-MAX_CONSOLE_CHARS:]
 
     def _list(self, region: str, wanted: Mapping[str, str]) -> tuple[Machine, ...]:
         filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
@@ -194,61 +223,70 @@ class Aws(Cloud):
                 for one in reservation["Instances"]
             )
 
-    def _client(self, region: str) -> Any:
+    @contextmanager
+    def calling(self, service: str, region: str) -> Iterator[Any]:
+        """A client of any AWS service, with the same credentials and endpoint. Its errors become CallFailed."""
+        with _failures():
+            yield self._client(region, service)
+
+    def _client(self, region: str, service: str = "ec2") -> Any:
         """Clients are thread-safe, but not the session that makes them."""
         with self._lock:
-            client = self._clients.get(region)
+            client = self._clients.get((region, service))
             if client is None:
                 client = self._session.client(
-                    "ec2", region_name=region, endpoint_url=self._endpoint, config=self._config
+                    service, region_name=region, endpoint_url=self._endpoint, config=self._config
                 )
-                self._clients[region] = client
+                self._clients[region, service] = client
             return client
 
-    def _order(self, client: Any, request: MachineRequest, tags: Mapping[str, str]) -> dict[str, Any]:
-        """The parameters of RunInstances, but the token. Equal requests have equal parameters."""
-        listed = [{"Key": key, "Value": value} for key, value in sorted(tags.items())]
-        order: dict[str, Any] = {
-            "MinCount": 1,
-            "MaxCount": 1,
-            "ImageId": request.image,
-            "InstanceType": request.instance_type,
-            "InstanceInitiatedShutdownBehavior": "terminate",
-            "MetadataOptions": {"HttpTokens": "required", "HttpPutResponseHopLimit": 1},
-            "TagSpecifications": [{"ResourceType": kind, "Tags": listed} for kind in TAGGED],
-        }
-        if request.subnet:
-            order["SubnetId"] = request.subnet
-        elif request.zone:
-            order["Placement"] = {"AvailabilityZone": request.zone}
-        if request.security_groups:
-            order["SecurityGroupIds"] = list(request.security_groups)
-        if request.instance_profile:
-            kind = "Arn" if request.instance_profile.startswith("arn:") else "Name"
-            order["IamInstanceProfile"] = {kind: request.instance_profile}
-        if request.user_data:
-            order["UserData"] = request.user_data
-        if request.launch_mode == "spot":
-            once = {"SpotInstanceType": "one-time", "InstanceInterruptionBehavior": "terminate"}
-            order["InstanceMarketOptions"] = {"MarketType": "spot", "SpotOptions": once}
-        if request.root_volume is not None:
-            volume = request.root_volume
-            disk = {"VolumeSize": volume.size_gib, "VolumeType": volume.type, "DeleteOnTermination": True}
-            if volume.iops is not None:
-                disk["Iops"] = volume.iops
-            device = self._root_device(client, request)
-            order["BlockDeviceMappings"] = [{"DeviceName": device, "Ebs": disk}]
-        return order
+    def _template(self, request: MachineRequest) -> Template:
+        """A numbered version is immutable, so every retry reads the same data, and the cache never expires."""
+        reference = request.launch_template
+        if reference is None:
+            return {}
+        key = (request.region, reference.id, reference.version)
+        if key not in self._templates:
+            versions = self._client(request.region).describe_launch_template_versions(
+                LaunchTemplateId=reference.id, Versions=[str(reference.version)]
+            )["LaunchTemplateVersions"]
+            if not versions:
+                raise template_error(request, f"does not exist in {request.region}")
+            self._templates[key] = versions[0].get("LaunchTemplateData", {})
+        return self._templates[key]
 
-    def _root_device(self, client: Any, request: MachineRequest) -> str:
-        """The name of the root volume, which is a property of the image."""
-        key = (request.region, request.image)
-        if key not in self._root_devices:
-            images = client.describe_images(ImageIds=[request.image])["Images"]
+    def _root_device(self, region: str, image: str) -> str:
+        """The device name of the image's root volume.
+
+        A parameter is resolved only for this purpose. The launch still names the parameter, whose value may change
+        between retries.
+        """
+        if image.startswith(SSM_PREFIX):
+            image = self._parameter(region, image.removeprefix(SSM_PREFIX))
+        if (region, image) not in self._root_devices:
+            images = self._client(region).describe_images(ImageIds=[image])["Images"]
             if not images:
-                raise CallFailed("INVALID", f"request.image: {request.image} does not exist in {request.region}")
-            self._root_devices[key] = images[0]["RootDeviceName"]
-        return self._root_devices[key]
+                raise CallFailed("INVALID", f"request.image: {image} does not exist in {region}")
+            self._root_devices[region, image] = images[0]["RootDeviceName"]
+        return self._root_devices[region, image]
+
+    def _parameter(self, region: str, name: str) -> str:
+        client = self._client(region, "ssm")
+        try:
+            return str(client.get_parameter(Name=name)["Parameter"]["Value"])
+        except (client.exceptions.ParameterNotFound, client.exceptions.ParameterVersionNotFound):
+            raise CallFailed("INVALID", f"request.image: the parameter {name} does not exist in {region}") from None
+
+    def _reservation(self, region: str, name: str) -> Reservation | None:
+        """None for a resource group, whose reservations are not looked up."""
+        if name.startswith("arn:"):
+            return None
+        with _failures():
+            response = self._client(region).describe_capacity_reservations(CapacityReservationIds=[name])
+            reservation = response["CapacityReservations"][0]
+            state, available = reservation["State"], reservation["AvailableInstanceCount"]
+            zone = reservation["AvailabilityZone"]
+            return Reservation(state, state == "active", zone, {reservation["InstanceType"]: available})
 
     def _machine(self, region: str, found: Mapping[str, Any]) -> Machine:
         tags = {tag["Key"]: tag["Value"] for tag in found.get("Tags", ())}
@@ -269,10 +307,22 @@ class Aws(Cloud):
 
 
 @contextmanager
+def _lookups() -> Iterator[None]:
+    """The calls that precede a launch. Whatever becomes of them, no instance was launched."""
+    try:
+        with _failures():
+            yield
+    except CallFailed as failed:
+        raise CallFailed("LATER" if failed.meaning == "UNKNOWN" else failed.meaning, str(failed)) from None
+
+
+@contextmanager
 def _failures() -> Iterator[None]:
     """Turn the errors of boto3 into CallFailed."""
     try:
         yield
+    except CallFailed:
+        raise
     except exceptions.ClientError as error:
         code = str(error.response["Error"].get("Code", ""))
         status = error.response["ResponseMetadata"]["HTTPStatusCode"]
@@ -287,6 +337,8 @@ def _failures() -> Iterator[None]:
         raise unreadable("aws") from None
     except ValueError as error:
         raise CallFailed("UNKNOWN", str(error)) from None
+    except Exception as error:  # noqa: BLE001  credential providers raise OSError and RuntimeError, among others
+        raise unexpected("aws", error) from None
 
 
 def _sentence(error: exceptions.BotoCoreError) -> str:
