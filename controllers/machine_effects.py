@@ -11,6 +11,8 @@ LAUNCH_KEY = "run/1"
 TERMINATION_PREFIX = "terminate/"
 END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION = "rmctl/machine-end-code", "rmctl/machine-end-message"
 """The provider's reason why a node's instance ended, if it gave one."""
+ZONE_ANNOTATION = "rmctl/machine-zone"
+"""The zone that the provider chose, for a node whose zone was unknown at the launch."""
 CONSOLE_EVENT = "MachineConsole"
 """An event of the pool, since it has to outlive the node. Its payload has `node`, `tier` and `lines`."""
 

@@ -103,6 +103,8 @@ class Provisioner:
             and planned_shape(shape, tier.machine).capacity == answer.shape.capacity
         )
         places = supply.open_places(tier, shape.instance_type)
+        if places == ("",):  # the tier leaves the zone open, but the job may have to join others in theirs
+            places = answer.zones or places
         allowed = [place for place in places if not answer.zones or supply.zone_of(tier, place) in answer.zones]
         return new_machine(identity, self.pool, tier, shape, (allowed or places)[0], supply, fields)
 

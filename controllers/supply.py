@@ -61,7 +61,7 @@ class Supply:
     def open_places(self, tier: Tier, instance_type: str) -> tuple[str, ...]:
         """The places that offer this type and are not being avoided after a failed launch."""
         avoided = {entry.place for entry in self.backoffs(tier, instance_type)}
-        if "" in avoided:
+        if "" in avoided or (avoided and tier.places == ("",)):
             return ()
         offering = self.catalog(tier).offering(instance_type)
         offered = None if offering is None or offering.zones is None else ("", *offering.zones)

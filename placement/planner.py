@@ -180,12 +180,13 @@ class Cascade:
         return self._give_second_chance(compliant=compliant) or least
 
     def _find_in_tiers(self, *, compliant: bool) -> Iterator[Placed | Provision]:
-        """The best node of each tier, or the machine that it can start."""
+        """The best node of each tier, and the machine that it can start unless that node breaks no flag."""
         for tier in self.policy.tiers:
             best = self.finder.best(tier, compliant=compliant)
             if best is not None:
                 yield self._place_on(best, tier)
-                continue
+                if not best.violated:
+                    continue
             machine = self.finder.machine(tier) if tier.elastic else ""
             if isinstance(machine, NewMachine) and not (compliant and machine.violated):
                 yield Provision(tier.name, machine.shape, machine.zones, machine.violated)

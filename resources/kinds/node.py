@@ -208,7 +208,7 @@ class NodeStatus(Status):
     address: str | None = None
     """The address at which the node's jobs are reached, as set by `rmctl agent --address`."""
     zone: str | None = None
-    """`spec.zone`, or else the zone that the agent reports."""
+    """`spec.zone`, or else the zone that the provider or the agent reports."""
     instance_type: str | None = None
     """The provider's instance type."""
     agent_version: str | None = None

@@ -22,6 +22,8 @@ NO_IMAGE = "JOB_REJECTED_NO_IMAGE"
 """The code of a start for which this node cannot get the image."""
 NOT_SHARED = "JOB_REJECTED_NOT_SHARED"
 """The code of a start for which the agent does not share a folder of this node."""
+NO_RUNTIME = "JOB_REJECTED_NO_RUNTIME"
+"""The code of a start for which this node has no container engine."""
 LACKING = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
 """Codes of starts for which this node lacks something that others may have."""
 EFFECTS_FINALIZER = "rmctl/effects"

@@ -9,10 +9,9 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.runtime.environment import Threads
-from tests.e2e.conftest import CREDENTIALS, SETTINGS
 from tests.support.catalog_sites import AMI, DEBIAN, NEWER_AMI, CatalogEc2, denied
-from tests.support.cloud_sites import served
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.cloud_servers import server_of
+from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
 PAGE = Path(__file__).parents[2] / "docs" / "instance-types.md"
@@ -39,11 +38,7 @@ spec: {pool: cloud, targetCount: 0, shape: {instanceType: "%s", region: eu-centr
 @pytest.fixture
 def discovering() -> Iterator[tuple[Fleet, CatalogEc2]]:
     site = CatalogEc2(Threads())
-    with a_fleet() as fleet, served(site) as endpoint:
-        settings = SETTINGS.replace("FOLDER", str(fleet.folder)).replace("ENDPOINT", endpoint)
-        (fleet.folder / "server.toml").write_text(settings)
-        (fleet.folder / "credentials").write_text(CREDENTIALS)
-        fleet.server("--config", str(fleet.folder / "server.toml"))
+    with server_of(site) as fleet:
         yield fleet, site
 
 

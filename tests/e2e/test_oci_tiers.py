@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from rmctl.controllers.runtime.environment import Threads
-from tests.support.cloud_sites import OciSite, Reservation, served
-from tests.support.cloud_stage import private_key
-from tests.support.fleet import Fleet, a_fleet
+from tests.support.cloud_servers import server_of
+from tests.support.cloud_sites import OciSite, Reservation
+from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
 RESERVATION = "ocid1.capacityreservation.oc1..a"
@@ -46,18 +46,7 @@ spec:
 @pytest.fixture
 def oci() -> Iterator[tuple[Fleet, OciSite]]:
     site = OciSite(Threads())
-    with a_fleet() as fleet, served(site) as endpoint:
-        key, config, settings = (fleet.folder / name for name in ("key.pem", "oci", "server.toml"))
-        key.write_text(private_key())
-        config.write_text(
-            "[DEFAULT]\nuser = ocid1.user.oc1..tests\ntenancy = ocid1.tenancy.oc1..tests\nregion = eu-frankfurt-1\n"
-            f"fingerprint = {':'.join(['ab'] * 16)}\nkey_file = {key}\n"
-        )
-        settings.write_text(
-            f'agentAddress = "unix:{fleet.folder}/agents.sock"\n'
-            f'[oci]\nconfig = "{config}"\ncompartment = "c"\nendpoint = "{endpoint}"\n'
-        )
-        fleet.server("--config", str(settings))
+    with server_of(site) as fleet:
         yield fleet, site
 
 

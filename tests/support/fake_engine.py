@@ -53,6 +53,8 @@ class FakeDocker:
                 return 200, {"LiveRestoreEnabled": self.live_restore, "CPUSet": self.has_cpusets}
             case "GET json" if name in self.containers:
                 return 200, {"State": self.containers[name], "Config": {"User": self.user}}
+            case "GET json" if path == "/images/json":
+                return 200, []
             case "POST create":
                 return 201, {"Id": "c1"}
             case "POST start":

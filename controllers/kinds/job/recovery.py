@@ -12,7 +12,15 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import CANCELLED, INVALID_SPEC, LACKING, NO_IMAGE, NOT_SHARED, EffectRecord
+from rmctl.resources.records.effect import (
+    CANCELLED,
+    INVALID_SPEC,
+    LACKING,
+    NO_IMAGE,
+    NO_RUNTIME,
+    NOT_SHARED,
+    EffectRecord,
+)
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause, legacy_cause
 
@@ -155,8 +163,11 @@ def rejection_event(start: EffectRecord) -> Event:
 
 
 def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_image: str) -> JobStatus:
-    """Remember the refusal of a start if the node lacks something that the job needs."""
-    if start.code not in LACKING:
+    """Remember the refusal of a start if the node lacks something that the job needs.
+
+    A missing container engine shows in the node's labels. It is remembered only to rule out a new instance's image.
+    """
+    if start.code not in LACKING and not (start.code == NO_RUNTIME and machine_image):
         return status
     others = [refusal for refusal in known_refusals(status, now) if refusal.node != start.target]
     latest = Refusal(

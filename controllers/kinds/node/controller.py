@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.node import (
     schedulable,
     termination,
 )
-from rmctl.controllers.machine_effects import LAUNCH_KEY
+from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.controller import Reader
@@ -185,7 +185,7 @@ class NodeController:
             ),
             idle_since=idle_since,
             address=None if view.facts is None else view.facts.inventory.address or None,
-            zone=node.spec.zone or (None if view.facts is None else view.facts.inventory.zone or None),
+            zone=_zone(node, view.facts),
             instance_type=node.spec.instance_type,
             agent_version=None if view.facts is None else view.facts.inventory.agent_version or None,
             boot_id=None if view.facts is None else view.facts.boot_id or None,
@@ -232,7 +232,7 @@ class NodeController:
         changed = (
             life.phase != node.status.phase
             or life.given_up != node.status.given_up
-            or status.machine != node.status.machine
+            or (status.machine, status.zone) != (node.status.machine, node.status.zone)
             or (terminate != node.status.terminate and (bool(claims) or view.interruption is not None))
             or (terminated_at is not None and bool(view.allocations))
         )
@@ -308,6 +308,10 @@ def _avoided(node: Node, view: NodeView, devices: Sequence[Device], now: float) 
     shape = machine.shape_of(node, None if view.pool is None else view.pool.spec)
     too_small = backoff.after_overstatement(node, shape, view.allocations, view.facts.inventory, now)
     return too_small + backoff.after_missing_gpus(node, view.devices, devices, now)
+
+
+def _zone(node: Node, facts: NodeFacts | None) -> str | None:
+    return node.spec.zone or node.annotations.get(ZONE_ANNOTATION) or (facts and facts.inventory.zone) or None
 
 
 def _has_effects(node: Node) -> bool:

@@ -17,7 +17,7 @@ import structlog
 
 from rmctl.controllers.machine_effects import LAUNCH_KEY, last_termination
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine, MachineRequest, launch_effect
-from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, record_end
+from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, lacks_zone, record_end, record_zone
 from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -120,7 +120,10 @@ class MachineAudit:
         listed = self._list()
         with self._store.read() as tx:
             found = [one for region in listed for one in differences(tx, region)]
-        if any(one.kind in ("orphan", "ended") for one in found):
+            lack_zones = any(
+                node.spec.provider != "agent" and lacks_zone(node) for node in resources.list_all(tx, "node")
+            )
+        if any(one.kind in ("orphan", "ended") for one in found) or lack_zones:
             self._signal.set()
         return tuple(one.finding for one in found)
 
@@ -259,6 +262,9 @@ def _settle(tx: Tx, region: Region) -> list[Finding]:
             found.append(one.finding)
         else:
             found.append(one.finding)
+    for machine in region.machines or ():
+        if machine.stands and machine.tags.get(FLEET_TAG) == region.driver.fleet:
+            record_zone(tx, machine)
     return found
 
 

@@ -14,7 +14,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rmctl.controllers.machine_effects import CONSOLE_EVENT, END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION, LAUNCH_KEY
+from rmctl.controllers.machine_effects import (
+    CONSOLE_EVENT,
+    END_CODE_ANNOTATION,
+    END_MESSAGE_ANNOTATION,
+    LAUNCH_KEY,
+    ZONE_ANNOTATION,
+)
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
@@ -65,7 +71,7 @@ class BootWatch:
             regions[instance.node.spec.provider, instance.provider_id.rpartition("/")[0]].append(instance)
         for (provider, region), instances in regions.items():
             with suppress(CallFailed):  # the next poll tries again, and the audit reports the region
-                self._record_ends(self._drivers[provider], region, instances)
+                self._compare(self._drivers[provider], region, instances)
         reads = {instance.provider_id: self._console_reads.get(instance.provider_id, 0) for instance in booting}
         self._console_reads = reads
         due = next((instance for instance in booting if instance.console_reads_due > reads[instance.provider_id]), None)
@@ -73,11 +79,14 @@ class BootWatch:
             reads[due.provider_id] = due.console_reads_due
             self._read_console(due)
 
-    def _record_ends(self, driver: MachineDriver, region: str, instances: Sequence[Booting]) -> None:
-        ended = {machine.provider_id: machine for machine in driver.list_all(region) if not machine.stands}
+    def _compare(self, driver: MachineDriver, region: str, instances: Sequence[Booting]) -> None:
+        listed = {machine.provider_id: machine for machine in driver.list_all(region)}
         for instance in instances:
-            if instance.provider_id in ended:
-                self._writer.write(partial(_record_early_end, uid=instance.node.uid, ended=ended[instance.provider_id]))
+            machine = listed.get(instance.provider_id)
+            if machine is not None and not machine.stands:
+                self._writer.write(partial(_record_early_end, uid=instance.node.uid, ended=machine))
+            elif machine is not None and lacks_zone(instance.node):
+                self._writer.write(partial(record_zone, machine=machine))
 
     def _read_console(self, instance: Booting) -> None:
         node = instance.node
@@ -99,6 +108,17 @@ def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: Machine | 
     annotations = {ENDED_ANNOTATION: rfc3339(tx.now), **{name: value for name, value in known.items() if value}}
     resources.replace(tx, node, annotations={**node.annotations, **annotations})
     events.add(tx, node.ref, node.uid, Event("MachineEnded", f"{message}: {reason}" if reason else message, "Warning"))
+
+
+def record_zone(tx: Tx, machine: Machine) -> None:
+    """Tell a node which zone its instance is in, unless it knows."""
+    node = resources.by_uid(tx, machine.effect.partition(":")[0])
+    if isinstance(node, Node) and machine.zone and lacks_zone(node):
+        resources.replace(tx, node, annotations={**node.annotations, ZONE_ANNOTATION: machine.zone})
+
+
+def lacks_zone(node: Resource[Any, Any]) -> bool:
+    return not node.spec.zone and ZONE_ANNOTATION not in node.annotations
 
 
 def _list_booting(tx: Tx) -> Iterator[Booting]:

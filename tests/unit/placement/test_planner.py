@@ -196,6 +196,13 @@ def test_a_new_machine_keeps_out_of_the_forbidden_zone_if_its_tier_has_another()
     assert answer(a_backup(forbid=forbid), a_fleet(), narrow) == Provision("on-demand", LARGE, ("z1",), ("sameAz",))
 
 
+def test_a_new_instance_wins_over_a_node_of_its_tier_that_breaks_more_rules():
+    forbid = Forbid(frozenset({"a"}), clouds=frozenset({"aws"}))
+    fleet = a_fleet(*(replace(node, cloud="aws") for node in in_tier("on-demand", "a")))
+    policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
+    assert answer(a_backup(forbid=forbid), fleet, policy) == Provision("on-demand", LARGE, (), ("sameCloud",))
+
+
 def test_an_unknown_zone_may_be_the_zone_of_the_primary():
     forbid = Forbid(zones=frozenset({"z1"}), zone_clouds=frozenset({"aws"}))
     policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
