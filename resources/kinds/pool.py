@@ -298,8 +298,8 @@ class Limits(Frozen):
     """The maximum total `pricePerHour` of the pool's instances. A launch that would exceed it is not made. If unset,
     there is no limit."""
     machines_per_job_per_hour: Annotated[Int, Field(ge=1)] = 6
-    """The maximum number of instances launched for one job within an hour, so that a job that cannot start does not
-    keep launching more."""
+    """The maximum number of instances that one job may use up within an hour. Failed launches and reclaims do not
+    count."""
 
 
 class MigrationDeadlines(Frozen):
