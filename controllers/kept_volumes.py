@@ -1,4 +1,4 @@
-"""An instance that may hold the only copy of a volume is never terminated as idle. Its node and its pool say so."""
+"""Keeps an idle instance that may hold the only copy of a volume, and reports that on its node and its pool."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Finds the jobs whose named volumes are on a node. A stopped job has no claim there, so the ledger does not know."""
+"""Finds the jobs whose named volumes are on a node.
+
+A stopped job has no claim there, so the ledger does not know.
+"""
 
 from __future__ import annotations
 
