@@ -146,12 +146,33 @@ def test_an_overlapping_update_launches_a_batch_concurrently_and_passes_a_full_z
     assert sorted(version for started in versions for version in started if version) == ["2"] * 3
 
 
-def test_an_update_that_fits_only_on_a_larger_instance_gets_one(fleet: ElasticFleet) -> None:
+def test_an_update_keeps_the_job_running_until_its_larger_instance_has_booted(
+    fleet: ElasticFleet,
+) -> None:
     large = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
     start(fleet, a_pool(tiers=[a_tier(candidateInstanceTypes=[SMALL, large])]), a_job_entry())
     fleet.apply(BUNDLE, {"jobs": [a_job_entry(requirements={"requiredCapacity": 3})]})
-    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
-    assert fleet.get(f"node/{fleet.get(JOB).status.node}").spec.instance_type == "m5.xlarge"
+    (old,) = fleet.agents.values()
+    fleet.advance(BOOT_SECONDS - 1)
+    assert [instance.state for instance in old.instances.values()] == ["ready"]
+    fleet.wait(fleet.is_running, 3)
+    job = fleet.get(JOB)
+    assert fleet.get(f"node/{job.status.node}").spec.instance_type == "m5.xlarge"
+    assert [instance.state for instance in old.instances.values()] == ["exited"]
+    assert (job.status.restarts.moved, job.status.move, job.status.disruption) == (0, None, None)
+
+
+def test_an_update_whose_instance_is_sold_out_leaves_the_job_running(fleet: ElasticFleet) -> None:
+    large = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
+    start(fleet, a_pool(tiers=[a_tier(candidateInstanceTypes=[SMALL, large])]), a_job_entry())
+    (old,) = fleet.agents.values()
+    fleet.cloud.full.add(ZONES[0])
+    fleet.apply(BUNDLE, {"jobs": [a_job_entry(requirements={"requiredCapacity": 3})]})
+    fleet.advance(90, step=5)
+    assert [instance.state for instance in old.instances.values()] == ["ready"]
+    assert "InsufficientInstanceCapacity" in fleet.condition(JOB)[1]
+    fleet.cloud.full.clear()
+    fleet.wait(fleet.is_running, 200)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import shown_peers
-from rmctl.resources.kinds.migration import Migration
+from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
@@ -38,7 +38,7 @@ def take_up(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
     return builder.with_status(move=move, moves_made=number, migration=migration.name)
 
 
-def begin_replacement(builder: DecisionBuilder) -> DecisionBuilder | None:
+def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionBuilder | None:
     """Move the job to an instance with its new spec. None if no other node fits."""
     claim, status = builder.wanted_claim, builder.status
     assert claim is not None
@@ -47,7 +47,7 @@ def begin_replacement(builder: DecisionBuilder) -> DecisionBuilder | None:
     move = Move(
         migration="",
         number=status.moves_made + 1,
-        strategy="overlap",
+        strategy=strategy,
         steps=(move_steps.step_now(builder, "placing"),),
         source=claim.instance,
         source_node=claim.node,
@@ -242,7 +242,7 @@ def request_of(builder: DecisionBuilder) -> Request:
     """Once a co-located job has left, this one follows: the answer to that job covered them all."""
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     if move.is_replacement:
-        return Request("update", overlap=True)
+        return Request("update", overlap=move.strategy == "overlap")
     if move_group.have_left(builder, move):
         return Request("move", Urgency.OVERRIDE)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)

@@ -17,10 +17,12 @@ from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.recovery import updated, with_new_run, without_failures
 from rmctl.controllers.kinds.job.view import placement_request
-from rmctl.placement import Placed, Provision, place
+from rmctl.placement import Placed, Provision, Unschedulable, place
+from rmctl.placement.explain.explanation import no_machines
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
+from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.images import short_reference
 from rmctl.store.resource_rows import changed
@@ -50,7 +52,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         if (problem := builder.view.missing_secret) is not None:
             waiting = builder.deferring(request.cause, "NoSecret", problem)
             return waiting.requeue_at(builder.now + SECRET_RETRY_SECONDS)
-        if (replacing := _replace_with_overlap(builder, request)) is not None:
+        if (replacing := _replace_by_move(builder, request)) is not None:
             return replacing
         builder, node = _prepare_node(builder, request.cause)
         if builder.status.deferred is not None:
@@ -79,12 +81,17 @@ def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
     return spec.start_date_time is None or spec.start_date_time <= builder.now
 
 
-def _replace_with_overlap(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
-    """With `migrationStrategy: overlap`, an update is a move. None if the old instance has to stop first."""
+def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
+    """An update is a move with `migrationStrategy: overlap`, or if the old instance has to outlast a node's boot.
+
+    None if the old instance stops before the new one is scheduled.
+    """
     spec, move = builder.job.spec, builder.status.move
+    strategy: Strategy = "overlap" if spec.migration_strategy == "overlap" else "stopThenStart"
     if move is None or move.over:
-        overlaps = spec.migration_strategy == "overlap" and not spec.co_locate_with and not spec.node_service
-        if not overlaps or request.urgency >= Urgency.IMMEDIATE:
+        if spec.co_locate_with or spec.node_service or request.urgency >= Urgency.IMMEDIATE:
+            return None
+        if strategy != "overlap" and not _needs_launch(builder):
             return None
         failed = builder.status.failed_replacement
         if failed is not None and failed.fingerprint == run_fingerprint(spec):
@@ -92,13 +99,24 @@ def _replace_with_overlap(builder: DecisionBuilder, request: Request) -> Decisio
         if not permits.is_ready(builder):
             return None
     if move is None:
-        begun = move_start.begin_replacement(builder)
+        begun = move_start.begin_replacement(builder, strategy)
         if begun is None:
             return None
         builder = moves.advance(begun)
-    if builder.status.deferred is not None:
+    if builder.status.deferred is not None or not builder.outdated:
         return builder
-    return builder.deferring(request.cause, "Replacing", "the new instance has to be ready first")
+    state = "ready" if strategy == "overlap" else "prepared"
+    return builder.deferring(request.cause, "Replacing", f"the new instance has to be {state} first")
+
+
+def _needs_launch(builder: DecisionBuilder) -> bool:
+    """Whether the new instance fits only on a node that has yet to be launched, or to boot."""
+    assert builder.view.pool is not None
+    if builder.view.pool.spec.elastic_tier is None:
+        return False
+    name, problem = _find_node(builder, None, [])
+    node = None if name is None else builder.view.fleet.node(name)
+    return not problem and (node is None or not node.booted)
 
 
 def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
@@ -152,11 +170,12 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
         result = place(pinned, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
+        launches = no_machines(request, fleet, policy) if isinstance(result.answer, Unschedulable) else ""
     if isinstance(result.answer, Placed):
         return result.answer.node, ""
     if isinstance(result.answer, Provision) and not refusals:  # a new instance could not pull the image either
         return None, ""
-    return None, str(summary(result, policy.ranking).to_dict()["sentence"])
+    return None, str(summary(result, policy.ranking).to_dict()["sentence"]) + launches
 
 
 def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
