@@ -62,8 +62,8 @@ def cascade(world, request, nodes, compliant):
     places = []
     for tier in world.policy.tiers:
         own = [node for node in nodes if node.tier == tier.name]
-        best = best_of(world, request, own, tier, compliant) or machine_of(world, request, nodes, tier, compliant)
-        places += [best] if best else []
+        options = (best_of(world, request, own, tier, compliant), machine_of(world, request, nodes, tier, compliant))
+        places += [option for option in options if option]
     least = min(places, key=broken_by, default=None)
     if least is not None and least[0] == "placed":
         return least
@@ -109,13 +109,18 @@ def best_of(world, request, nodes, tier, compliant):
     return ("placed", name, tier.name, broken, granted(world, request, node, tier), None)
 
 
+def shares_zone(request, zone, cloud):
+    unknown = not zone or "" in request.forbid.zones
+    return (bool(zone) and zone in request.forbid.zones) or (unknown and cloud in request.forbid.zone_clouds)
+
+
 def flags(request, name, zone, cloud):
     if request.role != "backup":
         return ()
     told = []
     if name in request.forbid.nodes:
         told.append("sameNode")
-    if zone in request.forbid.zones:
+    if shares_zone(request, zone, cloud):
         told.append("sameAz")
     if cloud in request.forbid.clouds:
         told.append("sameCloud")
@@ -272,7 +277,7 @@ def machine_of(world, request, nodes, tier, compliant):
             continue
         broken = ()
         if request.role == "backup" and (request.forbid.zones or request.forbid.clouds):
-            free = [zone for zone in zones if zone not in request.forbid.zones]
+            free = [zone for zone in zones if not shares_zone(request, zone, tier.kind)]
             broken = flags(request, None, (free or zones or [None])[0], tier.kind)
             zones = free or zones
         return None if compliant and broken else ("machine", tier.name, shape.instance_type, tuple(zones), broken)

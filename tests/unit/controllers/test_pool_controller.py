@@ -125,7 +125,7 @@ def test_an_elastic_pool_is_ready_without_machines_and_tells_why_it_buys_none(ti
 
 
 def test_places_that_refuse_a_type_for_one_reason_are_named_together() -> None:
-    spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
+    spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "zones": ["a", "b", "c"]}]))
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     refused = [SoldOut("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
     found, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)

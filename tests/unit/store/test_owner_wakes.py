@@ -43,6 +43,8 @@ OTHERS: dict[str, Any] = {
     "attempt": 7,
     "issued": 7,
     "pid": 7,
+    "cpus": "7",
+    "unpinned_reason": "7",
     "started_at": 7.0,
     "ready_at": 7.0,
     "ports": ("7",),
