@@ -27,11 +27,15 @@ SUITES = (
     "agents",
     "one_thread",
     "whole",
+    "cost",
 )
 
 
 def main(words: list[str]) -> int:
-    """Run the named suites, by default all. A suite may have an amount: `size=1000000`."""
+    """Run the named suites, by default all. A suite may have an amount: `size=1000000`.
+
+    Returns 1 if a goal is missed, and 2 for an unknown suite.
+    """
     suites = [word.partition("=") for word in words or SUITES]
     unknown = sorted({name for name, _, _ in suites} - set(SUITES))
     if unknown:
@@ -39,12 +43,14 @@ def main(words: list[str]) -> int:
         return 2
     configure_like_server()
     print(f"{'what':<30}{'measured':<60}{'goal':<40}holds")
+    missed = False
     for name, _, amount in suites:
         measure = importlib.import_module(f"benchmarks.{name}").measure
         for figure in measure(int(amount)) if amount else measure():
             holds = {True: "yes", False: "no", None: "-"}[figure.ok]
             print(f"{figure.name:<30}{figure.figure:<60}{figure.goal:<40}{holds}", flush=True)
-    return 0
+            missed |= figure.ok is False
+    return int(missed)
 
 
 if __name__ == "__main__":

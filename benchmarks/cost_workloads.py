@@ -1,0 +1,57 @@
+"""The invented workloads of the cost benchmark, each a function of a seeded generator."""
+
+from __future__ import annotations
+
+import math
+from random import Random
+from typing import NamedTuple
+
+MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
+VCPU_WEIGHTS = {0.25: 20, 0.5: 25, 1: 25, 2: 15, 4: 10, 8: 5}
+GIB_PER_VCPU_WEIGHTS = {1: 25, 2: 35, 4: 30, 6: 10}
+DURATION_SIGMA = 0.8
+
+
+class Job(NamedTuple):
+    """`submitted_at` is in seconds since the workload began. `seconds` counts from the start of the process."""
+
+    submitted_at: float
+    seconds: float
+    vcpu: float
+    memory_mib: int
+
+
+def burst(random: Random) -> list[Job]:
+    """200 jobs are submitted together."""
+    return [_job(random, 0.0, _duration(random, median=30 * MINUTE)) for _ in range(200)]
+
+
+def day(random: Random) -> list[Job]:
+    """570 long and short jobs arrive at a rate that follows a cosine, peaking at noon. None runs past midnight."""
+    jobs: list[Job] = []
+    while len(jobs) < 570:
+        at = random.uniform(0, DAY)
+        if random.random() < (1 - math.cos(2 * math.pi * at / DAY)) / 2:
+            seconds = _duration(random, median=4 * HOUR if len(jobs) % 2 else 20 * MINUTE)
+            jobs.append(_job(random, at, min(seconds, DAY - at)))
+    return sorted(jobs)
+
+
+def shrink(random: Random) -> list[Job]:
+    """200 services start together. 70 % of them end in the ninth hour, and the others after a day."""
+    durations = [random.uniform(8 * HOUR, 9 * HOUR) for _ in range(140)] + [DAY] * 60
+    random.shuffle(durations)
+    return [_job(random, 0.0, seconds) for seconds in durations]
+
+
+def _duration(random: Random, *, median: float) -> float:
+    return random.lognormvariate(math.log(median), DURATION_SIGMA)
+
+
+def _job(random: Random, submitted_at: float, seconds: float) -> Job:
+    vcpu = _draw(random, VCPU_WEIGHTS)
+    return Job(submitted_at, seconds, vcpu, int(vcpu * _draw(random, GIB_PER_VCPU_WEIGHTS) * 1024))
+
+
+def _draw(random: Random, weights: dict[float, int]) -> float:
+    return random.choices(list(weights), list(weights.values()))[0]
