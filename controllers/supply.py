@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from rmctl.controllers.instance_types import obstacle_of, shapes_of
 from rmctl.resources.kinds.pool import NO_MACHINE, InstanceShape, Tier
 from rmctl.resources.records.machine import SoldOut
 from rmctl.resources.tier_catalog import TierCatalog
@@ -41,16 +41,11 @@ class Supply:
 
     def obstacle(self, tier: Tier) -> str:
         """Why the tier cannot launch any instance, or ""."""
-        if tier.lacks_machine:
-            return NO_MACHINE
-        if tier.machine is not None and tier.machine.stock_image is not None and not self.catalog(tier).image:
-            return f"stock image {tier.machine.stock_image} has not been resolved yet"
-        return ""
+        return NO_MACHINE if tier.lacks_machine else obstacle_of(tier, self.catalog(tier))
 
     def shapes(self, tier: Tier) -> tuple[InstanceShape, ...]:
         """The tier's instance types, in the order in which they are tried."""
-        shapes = tier.candidate_instance_types
-        return tuple(sorted(shapes, key=_price)) if tier.chooses_cheapest else shapes
+        return shapes_of(tier, self.catalog(tier))
 
     def shape(self, tier: Tier, instance_type: str) -> InstanceShape | None:
         return next((shape for shape in self.shapes(tier) if shape.instance_type == instance_type), None)
@@ -59,9 +54,9 @@ class Supply:
         """The zone of a place, or "" if it is unknown."""
         return self.catalog(tier).subnet_zones.get(place, "") if place in tier.subnet_places else place
 
-    def zones(self, tier: Tier) -> tuple[str, ...]:
-        """The known zones of the tier's places."""
-        return tuple(dict.fromkeys(zone for place in tier.places if (zone := self.zone_of(tier, place))))
+    def zones(self, tier: Tier, places: Sequence[str]) -> tuple[str, ...]:
+        """The known zones of these places."""
+        return tuple(dict.fromkeys(zone for place in places if (zone := self.zone_of(tier, place))))
 
     def open_places(self, tier: Tier, instance_type: str) -> tuple[str, ...]:
         """The places that offer this type and are not being avoided after a failed launch."""
@@ -84,8 +79,3 @@ class Supply:
 
 
 NO_SUPPLY = Supply()
-
-
-def _price(shape: InstanceShape) -> float:
-    """A type without a price sorts last."""
-    return math.inf if shape.price_per_hour is None else shape.price_per_hour

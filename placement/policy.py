@@ -41,12 +41,16 @@ class Shape:
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of such a machine, with those for capabilities (see `capability_labels`)."""
     images: frozenset[str] = frozenset()
+    gpu_only: bool = False
+    """Whether it is launched only for requests with GPUs."""
     board: NodeDevices | None = None
     """The devices of such a machine. Their links are unknown."""
     closed: str = ""
     """Why no machine of this type can be started now, whatever the job needs."""
     budget: float | None = None
     """If its price closes it: how much the pool must be allowed to spend per hour for one more."""
+    zones: tuple[str, ...] | None = None
+    """The zones in which it can be launched now, if these are fewer than the tier's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

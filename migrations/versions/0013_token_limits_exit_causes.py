@@ -1,4 +1,4 @@
-"""Project limits and parents of credentials, exit causes, undo guards, and the image digests of a generation."""
+"""Project limits and parents of credentials, exit causes, undo guards, image digests, and the catalogs of tiers."""
 
 from __future__ import annotations
 
@@ -29,6 +29,9 @@ def upgrade() -> None:
     op.add_column("credentials", sa.Column("parent", sa.Text(), nullable=True))
     op.execute(ADOPT)
     op.add_column("instances", sa.Column("cause", sa.Text(), nullable=True))
+    op.add_column("sold_out", sa.Column("wasted_seconds", sa.Double(), nullable=True))
+    op.add_column("instances", sa.Column("cpus", sa.Text(), nullable=True))
+    op.add_column("instances", sa.Column("unpinned_reason", sa.Text(), nullable=True))
     op.add_column("generations", sa.Column("guard", sa.Text(), nullable=True))
     op.add_column("generations", sa.Column("images", sa.Text(), nullable=True))
     op.create_table(
@@ -40,3 +43,14 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id", name=op.f("pk_undo_guards")),
     )
     op.create_index(op.f("ix_undo_guards_ended_at"), "undo_guards", ["ended_at"])
+    op.create_table(
+        "catalogs",
+        sa.Column("pool", sa.Text(), nullable=False),
+        sa.Column("tier", sa.Text(), nullable=False),
+        sa.Column("revision", sa.BigInteger(), nullable=False),
+        sa.Column("document", sa.Text(), nullable=False),
+        sa.Column("refreshed_at", sa.Double(), nullable=True),
+        sa.Column("due_at", sa.Double(), nullable=True),
+        sa.Column("failures", sa.Integer(), nullable=False),
+        sa.PrimaryKeyConstraint("pool", "tier", "revision", name=op.f("pk_catalogs")),
+    )
