@@ -176,12 +176,13 @@ def differences(tx: Tx, region: Region) -> Iterator[Difference]:
         yield Difference("unlisted", "", f"{region.driver.provider} {region.name}: not compared: {region.problem}")
         return
     standing = [one for one in region.machines if one.stands]
+    known = {_launched(tx, node) for node in resources.list_all(tx, "node") if node.spec.provider != "agent"}
     for machine in standing:
         fleet = machine.tags.get(FLEET_TAG, "")
         if fleet != region.driver.fleet:
             of = f"belongs to another fleet, {fleet}, and is left alone"
             yield Difference("foreign", machine.node, f"{machine.provider_id} {of}", machine)
-        elif _is_orphan(tx, machine, region.driver.settle_seconds):
+        elif machine.provider_id not in known and _is_orphan(tx, machine, region.driver.settle_seconds):
             yield Difference(
                 "orphan", machine.node, f"{machine.provider_id} was launched by this server and has no node", machine
             )
@@ -209,20 +210,14 @@ def _unterminated(tx: Tx, region: Region) -> Iterator[Difference]:
 
 
 def _is_orphan(tx: Tx, machine: Machine, settle_seconds: float) -> bool:
-    """Whether no node accounts for the machine. One that was terminated a moment ago may still be listed."""
+    """Whether an instance without a node is an orphan, rather than still being launched or just terminated."""
     uid, _, key = machine.effect.partition(":")
     order = effects.find(tx, uid, key)
     if resources.by_uid(tx, uid) is not None:
-        return order is not None and order.state == "applied" and not _is_known(tx, machine)
+        return order is not None and order.state == "applied"
     ended = last_termination(effects.list_of(tx, uid))
     lately = ended is not None and (ended.completed_at or tx.now) + settle_seconds > tx.now
-    return not lately and not _is_known(tx, machine)
-
-
-def _is_known(tx: Tx, machine: Machine) -> bool:
-    """Whether a node has this machine."""
-    ordered = (node for node in resources.list_all(tx, "node") if node.spec.provider != "agent")
-    return any(_launched(tx, node) == machine.provider_id for node in ordered)
+    return not lately
 
 
 def _launched(tx: Tx, node: Resource[Any, Any]) -> str | None:
