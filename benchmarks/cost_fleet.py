@@ -16,7 +16,7 @@ from rmctl.api.agents.reports import AgentFacts, Welcomed
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
-from rmctl.controllers.providers.machines.audit import MachineAudit
+from rmctl.controllers.providers.machines import audit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS
@@ -56,6 +56,7 @@ def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int) -> Outcom
     with (
         patch.object(passes, "POLL_SECONDS", HOUR),
         patch.object(workers, "POLL_SECONDS", HOUR),
+        patch.object(audit, "POLL_SECONDS", HOUR),
         patch.object(silence, "CHECK_SECONDS", HOUR),
         closing(Scheduler(seed, drift=0.0)) as scheduler,
     ):
@@ -121,7 +122,7 @@ class Fleet:
             gather_seconds=passes.GATHER_SECONDS,
             scheduling=Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443"),
         ).start()
-        MachineAudit(self.store, self._environment, [driver]).start()
+        audit.MachineAudit(self.store, self._environment, [driver]).start()
 
     def _launched(self, _order: Order) -> str:
         instance_id = f"i-{len(self.cloud.made) + 1:017x}"
