@@ -101,7 +101,7 @@ def test_a_node_whose_machine_was_refused_takes_no_jobs_and_stays_until_the_last
 def test_an_order_that_its_provider_does_not_carry_out_is_told_to_the_pool(code, attempts, reason) -> None:
     end = an_order("pending", "terminate/1")["terminate/1"]
     late = {"terminate/1": replace(end, code=code, attempts=attempts, error="its answer")}
-    node = a_machine(NodeStatus(phase="running", zone="a", machine=MachineStatus(ordered_at=NOW)))
+    node = a_machine(NodeStatus(phase="running", zone="z", machine=MachineStatus(ordered_at=NOW)))
     decision = decide(deleted(node), facts=facts(), effects={**an_order(), **late})
     machine = status_of(decision).machine
     assert machine is not None
