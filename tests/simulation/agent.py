@@ -20,6 +20,7 @@ from rmctl.agent.jobs.supervisor import RETRY_SECONDS
 from rmctl.agent.server.session import Heartbeats
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Welcomed
+from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import (
     Command,
     Handover,
@@ -45,7 +46,6 @@ MISSED_HEARTBEATS = 3
 WELCOME_SECONDS = 10.0
 SETTLING_SECONDS = 5.0
 SUPERSEDED_GRACE_SECONDS = 4.0
-CAPACITY_MILLI = 4000
 STEP_SECONDS = (0.0, 0.0, 0.0, 1.0, 25.0)
 """How late an agent gets to a step of a handover."""
 
@@ -57,7 +57,9 @@ class SimAgent:
         self.world = world
         self.name = name
         address, drivers = address or f"10.0.0.{ord(name[-1])}", (Driver("process"), Driver("container"))
-        self.inventory = Inventory(CAPACITY_MILLI, 4, 1024, address=address, zone=zone, drivers=drivers)
+        self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
+        self.polls_notices = False
+        self._notice: wire.Notice | None = None
         self.token = token or f"join-{name}"
         self.credential = f"credential-of-{name}-that-is-long-enough-to-be-taken"
         self.link = Link(world.scheduler, latency)
@@ -134,6 +136,12 @@ class SimAgent:
         self.reboot(wiped=True)
         self._ended = True
 
+    def read_notice(self, notice: wire.Notice) -> None:
+        """The metadata service has a notice from now on. It is sent once per connection."""
+        if self.polls_notices:
+            self._notice = notice
+            self._bell.set()
+
     def _disconnect(self) -> None:
         self.session = None
         self.connected_at = None
@@ -199,7 +207,7 @@ class SimAgent:
         self._renew(beats, 0, welcome)
         self._resume(hello, welcome)
         self._bell = down.bell
-        seq, due, told = 0, scheduler.monotonic, hello.report_seq
+        seq, due, told, notice = 0, scheduler.monotonic, hello.report_seq, None
         while True:
             down.bell.clear()
             while down.messages:
@@ -214,6 +222,9 @@ class SimAgent:
                 seq, due = seq + 1, scheduler.monotonic + HEARTBEAT_SECONDS
                 beats.send(seq, scheduler.monotonic)
                 session.send_up(Beat(seq))
+            if self._notice is not notice:
+                notice = self._notice
+                session.send_up(notice)
             told = self._send_reports(session, told)
             if not down.bell.is_set():
                 down.bell.wait(max(due - scheduler.monotonic, 0.01))
@@ -391,7 +402,7 @@ class SimAgent:
             return Rejected("its registry has no such image", NO_IMAGE)
         alive = [process for process in self.machine.processes.values() if process.alive]
         used = sum(process.command.capacity_milli for process in alive)
-        if used + command.capacity_milli > CAPACITY_MILLI:
+        if used + command.capacity_milli > self.inventory.capacity_milli:
             self.world.refused_for_room(self, command)
             return Rejected("no room", NO_CAPACITY)
         taken = {port for process in alive for port in process.facts.ports}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -12,8 +13,10 @@ from typing import Any, Literal
 from rmctl.controllers.machine_requests import Machine, MachineRequest, Refusal
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, Meaning, has_tags
 from rmctl.store.environment import Environment
+from tests.simulation.hardware import SUBNET_ZONES, zones_of
 
-Action = Literal["launch", "terminate", "list"]
+Action = Literal["launch", "terminate", "list", "describe"]
+LATE_FAILURE_SECONDS = 2.0
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,8 @@ class Odds:
     lag_seconds: float = 0.0
     boot_seconds: float = 0.0
     least_boot_seconds: float = 0.0
+    settle_seconds: float = 40.0
+    """Every call has taken effect, and is seen in lists, within less than this time."""
 
 
 @dataclass
@@ -56,6 +61,9 @@ class Made:
     protected: bool = False
     ended: bool = False
     reason: Refusal | None = None
+    zone: str = ""
+    fails_at: float = math.inf
+    """When the provider finds that it has no capacity for a launch that it has accepted."""
 
 
 Order = tuple[str, MachineRequest, Mapping[str, str]]
@@ -72,6 +80,7 @@ class CloudWorld:
         *,
         create: Callable[[Order], str] | None = None,
         destroy: Callable[[str], None] = lambda _machine: None,
+        on_launch_call: Callable[[MachineRequest], None] = lambda _request: None,
     ) -> None:
         """`create` and `destroy` do it somewhere else too; the first returns the id of the machine."""
         self.odds = odds
@@ -83,7 +92,18 @@ class CloudWorld:
         """Launches with the token of another request."""
         self.full: set[str] = set()
         """Zones without capacity."""
+        self.failing: set[str] = set()
+        """Zones that accept a launch, and end the machine before it boots."""
+        self.refused_types: dict[tuple[str, str], Refusal] = {}
+        """By region and instance type."""
+        self.broken_images: set[str] = set()
+        self.outages: dict[str, Meaning] = {}
+        """By region: how every call fails, without taking effect."""
+        self.undescribed: set[str] = set()
+        """Regions in which a catalog call has failed."""
+        self.termination_refusal: Meaning | None = None
         self.environment = environment
+        self._on_launch_call = on_launch_call
         self._tokens: dict[tuple[str, str, str], tuple[object, str]] = {}
         self._late: list[tuple[float, Order | str]] = []
         numbers = itertools.count(1)
@@ -101,6 +121,7 @@ class CloudWorld:
         return [one for one in self.standing if one.boots and one.runs_from <= self.environment.monotonic()]
 
     def launch(self, order: Order) -> Made:
+        self._on_launch_call(order[1])
         return self._call("launch", order)
 
     def terminate(self, machine: str) -> None:
@@ -109,11 +130,19 @@ class CloudWorld:
     def listed(self, region: str) -> list[Made]:
         with self._lock:
             self._catch_up()
-            fault = self._next_fault("list")
+            fault = self._next_fault("list", region)
             if fault is not None:
                 raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
             now = self.environment.monotonic()
             return [one for one in self.made.values() if one.region == region and one.listed_from <= now]
+
+    def describe(self, region: str) -> None:
+        """A call that reads the catalog. It has no result here, and may fail."""
+        with self._lock:
+            fault = self._next_fault("describe", region)
+        if fault is not None:
+            self.undescribed.add(region)
+            raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
 
     def end(self, machine: str, reason: Refusal | None = None) -> None:
         """The machine ends by itself, or is reclaimed."""
@@ -124,7 +153,7 @@ class CloudWorld:
         self._wait()
         with self._lock:
             self._catch_up()
-            fault = self._next_fault(action)
+            fault = self._next_fault(action, self._region_of(what))
             if fault is not None and fault.happens == "late":
                 self._late.append((self.environment.monotonic() + fault.late_seconds, what))
             if fault is not None and fault.happens != "now":
@@ -134,6 +163,11 @@ class CloudWorld:
         if fault is not None:
             raise CallFailed(fault.meaning, f"simulated: {fault.meaning}")
         return done
+
+    def _region_of(self, what: Order | str) -> str:
+        if isinstance(what, str):
+            return self.made[what].region if what in self.made else ""
+        return what[1].region
 
     def _carry_out(self, what: Order | str) -> Made:
         return self._end(what) if isinstance(what, str) else self._make(*what)
@@ -149,9 +183,12 @@ class CloudWorld:
             if self.made[machine].ended:
                 raise CallFailed("TERMINATED", "simulated: the machine of this token has ended")
             return self.made[machine]
-        if request.zone in self.full:
+        zone = self._zone_for(request)
+        if zone in self.full:
             raise CallFailed("NO_CAPACITY", "simulated: no capacity")
-        now = self.environment.monotonic()
+        if (refusal := self.refused_types.get((request.region, request.instance_type))) is not None:
+            raise CallFailed(refusal, f"simulated: {refusal} for {request.instance_type}")
+        now, fails = self.environment.monotonic(), zone in self.failing
         machine = self._create((token, request, tags))
         self._tokens[place] = (asked, machine)
         self.made[machine] = Made(
@@ -162,9 +199,17 @@ class CloudWorld:
             launched_at=self.environment.now(),
             listed_from=now + self._up_to(self.odds.lag_seconds),
             runs_from=now + max(self.odds.least_boot_seconds, self._up_to(self.odds.boot_seconds)),
-            boots=not self._happens(self.odds.stillborn),
+            boots=not (self._happens(self.odds.stillborn) or request.image in self.broken_images or fails),
+            zone=zone,
+            fails_at=now + LATE_FAILURE_SECONDS if fails else math.inf,
         )
         return self.made[machine]
+
+    def _zone_for(self, request: MachineRequest) -> str:
+        """The zone of the subnet, else the requested one, else one with capacity."""
+        zones = zones_of(request.region)
+        chosen = next((zone for zone in zones if zone not in self.full), zones[0])
+        return SUBNET_ZONES.get(request.subnet or "") or request.zone or chosen
 
     def _end(self, machine: str) -> Made:
         made = self.made.get(machine)
@@ -172,13 +217,18 @@ class CloudWorld:
             raise CallFailed("NOT_FOUND", f"simulated: no machine {machine}")
         if made.protected:
             raise CallFailed("PROTECTED", f"simulated: {machine} is protected")
+        if self.termination_refusal is not None and not made.ended:
+            raise CallFailed(self.termination_refusal, f"simulated: the termination of {machine} is refused")
         self._destroy(machine)
         made.ended = True
         return made
 
     def _catch_up(self) -> None:
-        """Carry out the late calls that are due."""
+        """Carry out the late calls and the late failures that are due."""
         with self._lock:
+            for made in self.made.values():
+                if not made.ended and made.fails_at <= self.environment.monotonic():
+                    self.end(made.id, "NO_CAPACITY")
             due = [one for one in self._late if one[0] <= self.environment.monotonic()]
             self._late = [one for one in self._late if one not in due]
             for _, what in due:
@@ -187,8 +237,10 @@ class CloudWorld:
                 except CallFailed:
                     continue  # nobody waits for the answer
 
-    def _next_fault(self, action: Action) -> Fault | None:
+    def _next_fault(self, action: Action, region: str) -> Fault | None:
         self.calls[action] += 1
+        if region in self.outages:
+            return Fault(self.outages[region])
         if self.faults[action]:
             return self.faults[action].popleft()
         if self._happens(self.odds.throttled):
@@ -240,5 +292,5 @@ class SimulatedCloud(Cloud):
             reason=made.reason,
             tags=made.tags,
             instance_type=made.request.instance_type,
-            zone=made.request.zone or "",
+            zone=made.zone,
         )

@@ -36,8 +36,8 @@ QUIET = frozenset({"Running", "Completed", "Dormant", "NoFit", "Dropped", "Broke
 """Reasons of Ready with which a job may stay for good."""
 CHANGING = frozenset({"Starting", "Recovering", "CrashLooping", "NoFit"})
 """Further reasons for a job that keeps exiting by itself."""
-LACKING = frozenset({"NoImage", "NoSecret"})
-"""A paused or halted rollout can leave a job with a version that cannot start."""
+LACKING = frozenset({"NoImage", "NoSecret", "DataLost"})
+"""A paused or halted rollout can leave a job with a version that cannot start. Volumes end with their instance."""
 QUIET_BUNDLES = frozenset(
     {"AllRunning", "Completed", "Dormant", "NoFit", "Broken", "JobDropped", "RollingOut", "Scheduled"}
 )
@@ -120,7 +120,7 @@ class FinalChecks:
             yield from self._explained(resource)
             if resource.ref.kind == "job":
                 mine = [instance for instance, uid in alive.items() if uid == resource.uid]
-                yield from _job(resource, mine)
+                yield from _job(resource, mine, {node.name for node in self._world.nodes})
             yield from self._open_decisions(tx, server, resource)
         uids = {r.uid for r in stored}
         yield from (f"{instance} runs without a job" for instance, uid in alive.items() if uid not in uids)
@@ -134,6 +134,8 @@ class FinalChecks:
         yield from self._world.watcher.peers.leftovers(tx)
         yield from self._world.watcher.services.leftovers(tx)
         yield from self._world.machines.laws.leftovers(tx)
+        if self._world.watcher.clouds is not None:
+            yield from self._world.watcher.clouds.instances.leftovers()
         yield from self._ledger(tx)
         yield from self._view(tx, server)
         if self._world.profile.varied:
@@ -240,7 +242,7 @@ def _reason(resource: Some) -> str:
     return "" if ready is None else ready.reason
 
 
-def _job(job: Some, living: list[str]) -> Iterator[str]:
+def _job(job: Some, living: list[str], nodes: set[str]) -> Iterator[str]:
     assert isinstance(job, Job)
     ready = conditions.find(job.status.conditions, "Ready")
     if ready is None:
@@ -250,6 +252,8 @@ def _job(job: Some, living: list[str]) -> Iterator[str]:
         return  # the laws of peers check that it waits for an address that does not exist
     if lacks_image_or_secret(job.spec) and not living and ready.reason in {"Starting", *LACKING}:
         return
+    if ready.reason == "DataLost" and not living and job.status.data_node not in nodes:
+        return  # the laws of idle instances check why the node has gone
     if job.status.kept and job.status.deferred is not None and living == [job.status.instance_id]:
         return  # the laws of disruptions check the reason
     if ready.reason not in QUIET and (steady or ready.reason not in CHANGING):

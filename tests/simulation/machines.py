@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from rmctl.agent.notices import POLL_SECONDS
+from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.machine_requests import MachineRequest
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.providers.machines.audit import MachineAudit
+from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.store.store import Store
 from tests.simulation.agent import SimAgent
-from tests.simulation.cloud import CloudWorld, Odds, SimulatedCloud
+from tests.simulation.catalog import SimulatedCatalog
+from tests.simulation.cloud import CloudWorld, Made, Odds, SimulatedCloud
+from tests.simulation.cloud_laws import CloudLaws
 from tests.simulation.environment import Simulated
+from tests.simulation.hardware import boot
 from tests.simulation.machine_laws import MachineLaws
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 REGION, FLEET = "eu-central-1", "fleet-of-the-simulation"
+PROVIDERS = frozenset({"aws"})
 ZONES = ("zone-a", "zone-b", "zone-c")
-SETTLE_SECONDS = 40.0
-"""Every call has taken effect, and is seen in lists, within less than this time."""
 AUDIT_SECONDS = 30.0
 LOOK_SECONDS = 1.0
 STOCK_SECONDS = (2.0, 10.0, 30.0)
@@ -37,23 +41,32 @@ class Machines:
         self._world = world
         self.laws = MachineLaws(world, self)
         self.cloud: CloudWorld | None = None
-        self.settle_seconds = SETTLE_SECONDS
+        self.cloud_laws: CloudLaws | None = None
         self._agents: dict[str, SimAgent] = {}
         """By the id of the machine."""
+        self._notices: dict[str, wire.Notice] = {}
+        """By the id of the machine: what its metadata service announces."""
         if odds is not None:
-            self.cloud = CloudWorld(world.outside, odds, create=self._create, destroy=self._destroy)
+            self.settle_seconds = odds.settle_seconds
+            self.cloud = CloudWorld(
+                world.outside, odds, create=self._create, destroy=self._destroy, on_launch_call=self._on_launch_call
+            )
+            self.cloud_laws = CloudLaws(world, self.cloud) if world.profile.mixed else None
 
     def begin(self) -> None:
         if self.cloud is not None:
             self._world.outside.spawn("machines", self.boot_agents)
+        if self.cloud is not None and not self._world.profile.mixed:
             self._world.run_fault("stock", self._vary_stock)
-            self._world.run_fault("reclaims", self._reclaim)
+            self._world.run_fault("reclaims", self._reclaim_some)
 
     def heal(self) -> None:
-        """From now on every call is answered, and every machine boots."""
+        """From now on every call is answered, and every machine boots. Places that `clouds` has sold out stay so."""
         if self.cloud is not None:
             self.cloud.odds = replace(self.cloud.odds, lost=0.0, throttled=0.0, stillborn=0.0)
-            self.cloud.full.clear()
+            self.cloud.termination_refusal = None
+            for failures in (self.cloud.outages, self.cloud.failing, self.cloud.broken_images):
+                failures.clear()
 
     # for a server
 
@@ -69,20 +82,36 @@ class Machines:
     def audit(self, store: Store, environment: Simulated, drivers: Sequence[MachineDriver]) -> MachineAudit:
         return MachineAudit(store, environment, drivers, every_seconds=AUDIT_SECONDS)
 
+    def catalogs(self, store: Store, environment: Simulated) -> CatalogRefresh:
+        """Only the tiers of `clouds` have anything to look up."""
+        sources = [SimulatedCatalog(self.cloud, REGION)] if self.cloud and self._world.profile.mixed else []
+        return CatalogRefresh(store, environment, sources)
+
     @property
     def scheduling(self) -> Scheduling:
-        return PLAIN if self.cloud is None else Scheduling(clouds=frozenset({"aws"}), agents="server.invalid:7443")
+        if self.cloud is None:
+            return PLAIN
+        catalogs = PROVIDERS if self._world.profile.mixed else frozenset()
+        return Scheduling(clouds=PROVIDERS, catalogs=catalogs, agents="server.invalid:7443")
 
     # what the cloud does
+
+    def _on_launch_call(self, request: MachineRequest) -> None:
+        if self.cloud_laws is not None:
+            self.cloud_laws.supply.sending(request)
 
     def _create(self, order: tuple[str, MachineRequest, Mapping[str, str]]) -> str:
         assert self.cloud is not None
         self.laws.launching(order[2])
+        if self.cloud_laws is not None:
+            self.cloud_laws.instances.launching(order[1])
         return f"i-{len(self.cloud.made) + 1:017x}"
 
     def _destroy(self, machine: str) -> None:
         if machine in self._agents:
             self.laws.ending(self._agents[machine])
+            if self.cloud_laws is not None:
+                self.cloud_laws.idle.terminating(self._agents[machine].name)
             self._switch_off(machine)
 
     def _switch_off(self, machine: str) -> None:
@@ -100,13 +129,43 @@ class Machines:
             for made in self.cloud.booted():
                 if made.id not in started:
                     started.add(made.id)
-                    (token,) = re.findall("RM_JOIN_TOKEN=(.*)", made.request.user_data)
-                    address = f"10.1.0.{len(started)}"
-                    agent = SimAgent(self._world, made.request.node, made.request.zone or "", 0.05, token, address)
+                    booted = boot(made.request, address=f"10.1.0.{len(started)}")
+                    if booted is None:
+                        continue
+                    agent = SimAgent(self._world, booted.node, "", 0.05, booted.token)
+                    agent.inventory, agent.polls_notices = booted.inventory, booted.polls_notices
                     self._agents[made.id] = agent
                     self._world.add(agent)
+                    self._poll_notice(made.id)
 
-    def _reclaim(self) -> None:
+    def announce(self, instance: Made, kind: str, seconds: float | None = None) -> None:
+        """Put a notice into the instance's metadata service. An interruption takes precedence over later notices."""
+        now, earlier = self._world.scheduler.now, self._notices.get(instance.id)
+        if earlier is None or not earlier.deadline:
+            self._notices[instance.id] = wire.Notice(kind=kind, at=now, deadline=now + seconds if seconds else 0.0)
+            self._world.scheduler.later(
+                self._world.random.uniform(0, POLL_SECONDS), lambda: self._poll_notice(instance.id)
+            )
+            if self.cloud_laws is not None:
+                self.cloud_laws.supply.reclaimed(instance)
+
+    def _poll_notice(self, machine: str) -> None:
+        if machine in self._agents and machine in self._notices:
+            self._agents[machine].read_notice(self._notices[machine])
+
+    def reclaim(self, machine: str) -> None:
+        """The provider ends a machine, unless it has ended already."""
+        assert self.cloud is not None
+        instance = self.cloud.made[machine]
+        if not instance.ended:
+            self._world.counts["reclaims"] += 1
+            if self.cloud_laws is not None:
+                self.cloud_laws.supply.reclaimed(instance)
+            self.cloud.end(machine, "RECLAIMED")
+            self._switch_off(machine)
+            self._world.disturb()
+
+    def _reclaim_some(self) -> None:
         """Now and then the provider ends a machine without a word."""
         assert self.cloud is not None
         random = self._world.random
@@ -114,11 +173,7 @@ class Machines:
             self._world.scheduler.sleep(random.uniform(5.0, 60.0))
             standing = self.cloud.standing
             if standing:
-                machine = random.choice(standing).id
-                self._world.counts["reclaims"] += 1
-                self.cloud.end(machine, "RECLAIMED")
-                self._switch_off(machine)
-                self._world.disturb()
+                self.reclaim(random.choice(standing).id)
 
     def _vary_stock(self) -> None:
         """Some zones have no machines, and others soon after."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rmctl.api.http.operations import promotion
@@ -16,9 +17,9 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import drains
-from tests.simulation.agent import CAPACITY_MILLI
+from tests.simulation import features
 from tests.simulation.disruption_laws import ready_instance
-from tests.simulation.features import ACTIONS, TRAITS, Feature
+from tests.simulation.features import Feature
 from tests.simulation.machine import Machine, Process, is_bound_to_exit
 from tests.simulation.moving import Movers
 from tests.simulation.undoing import CALLER
@@ -38,6 +39,9 @@ FINAL_DRAIN_SECONDS = 90
 class Mix:
     """Holds the manifests as a user does: an action edits them, and applies them whole."""
 
+    features: ModuleType = features
+    """Has the `TRAITS` and `ACTIONS` to draw from."""
+
     def __init__(self, world: World) -> None:
         self.world = world
         self.movers = Movers(world, world.client.write)
@@ -51,9 +55,14 @@ class Mix:
         self.finale: Callable[[], None] | None = None
         """Runs once the fleet has settled after the last fault. It then has to settle again."""
         self.traits: set[str] = set()
+        self.pool: Document = {}
+        """More of the pool's spec."""
         self._version = 0
-        for trait in TRAITS:
-            if trait.fits(self.traits) and world.random.random() < trait.weight:
+        self.draw_traits()
+
+    def draw_traits(self) -> None:
+        for trait in self.features.TRAITS:
+            if trait.fits(self.traits) and self.world.random.random() < trait.weight:
                 self.traits.add(trait.name)
                 self._use(trait)
 
@@ -62,11 +71,14 @@ class Mix:
         self.apply()
         if self.service is not None:
             self.apply_service()
-        world.scheduler.sleep(STARTUP_SECONDS)
-        possible = [action for action in ACTIONS if action.fits(self.traits)]
+        self.await_startup()
+        possible = [action for action in self.features.ACTIONS if action.fits(self.traits)]
         for action in world.random.choices(possible, [action.weight for action in possible], k=world.profile.changes):
             self._use(action)
             world.scheduler.sleep(self.pick(*world.profile.pauses))
+
+    def await_startup(self) -> None:
+        self.world.scheduler.sleep(STARTUP_SECONDS)
 
     def _use(self, feature: Feature) -> None:
         self.world.counts[f"with {feature.name}"] += 1
@@ -168,11 +180,16 @@ class Mix:
             document[field] = before
         self.apply()
 
+    def fit_elsewhere(self, _jobs: list[Job]) -> bool:
+        """Whether the jobs are sure to find capacity, whichever of their nodes is drained."""
+        claimed = sum(claim.capacity_milli for claim in self.world.watcher.allocations.values())
+        return claimed <= self.world.profile.capacity_milli
+
     def drain_a_settled_node(self) -> None:
         """Once faults have stopped, a drain empties its node if the jobs fit, their peers are ready and runs end."""
         world = self.world
         jobs = [job for job in world.watcher.jobs.values() if not job.spec.runs_to_completion]
-        fits = sum(claim.capacity_milli for claim in world.watcher.allocations.values()) <= CAPACITY_MILLI
+        fits = self.fit_elsewhere(jobs)
         healthy = all(ready_instance(job) and job.spec.active and job.status.deferred is None for job in jobs)
         if not fits or not healthy or "volume" in self.traits or any(is_bound_to_exit(job.spec) for job in jobs):
             return

@@ -86,7 +86,8 @@ class Movers:
     def drain(self) -> None:
         """Drain one or two nodes, or evict their jobs: a forced drain without any time."""
         pick = self._random.choice
-        nodes = self._random.sample([node.name for node in self._world.nodes], pick([1, 1, 2]))
+        names = [node.name for node in self._world.nodes]
+        nodes = self._random.sample(names, min(pick([1, 1, 2]), len(names)))
         document: Document = {"timeoutMs": pick(DRAIN_MS), "whenEmpty": pick(["keep", "terminate"])}
         if self._random.random() < 0.3:
             document |= {"force": True, "reason": "the disk fails", "timeoutMs": pick([0, *DRAIN_MS])}

@@ -64,6 +64,8 @@ class Profile:
     """How many jobs a bundle may have."""
     changes: int = 8
     nodes: int = 3
+    capacity_milli: int = 4000
+    """Of each node that joins by itself."""
     pauses: tuple[float, ...] = (0.0, 0.1, 0.5, 3.0, 10.0, 30.0)
     """Seconds between two operations of the client."""
     sizes: tuple[float, ...] = (0.5, 1, 2)
@@ -182,6 +184,30 @@ def a_cloud(random: Random) -> Odds:
     )
 
 
+def a_fast_cloud(random: Random) -> Odds:
+    """Instances boot well within the provision timeout. The lasting failures are in cloud_features.py."""
+    pick = random.choice
+    return Odds(
+        lost=pick([0.0, 0.0, 0.2]),
+        throttled=pick([0.0, 0.0, 0.1]),
+        call_seconds=pick([0.0, 1.0]),
+        late_seconds=pick([1.0, 6.0]),
+        lag_seconds=pick([0.0, 0.0, 4.0]),
+        boot_seconds=pick([1.0, 6.0]),
+        settle_seconds=12.0,
+    )
+
+
+MIXED: dict[str, Any] = {
+    **SMALL,
+    "mixed": True,
+    "changes": 3,
+    "pauses": (0.0, 0.3, 1.0, 3.0, 6.0),
+    "span_seconds": 15.0,
+    "pace": 0.25,
+    "stops": (0.0, 0.2, 3.0),
+    "pool": {**SMALL["pool"], "disruption": {"maxMoving": 3}},
+}
 DELETING = {**OPERATIONS, "delete": 5.0, "again": 5.0}
 PROFILES = {
     profile.name: profile
@@ -270,17 +296,16 @@ PROFILES = {
         Profile(
             "mixed",
             Rates(kills=1.2, cuts=0.4, agent_kills=0.4, reboots=0.3, crashes=0.4, torn=0.1, slow=0.02, refusals=0.03),
-            mixed=True,
             settle_seconds=150.0,
-            **{
-                **SMALL,
-                "changes": 3,
-                "pauses": (0.0, 0.3, 1.0, 3.0, 6.0),
-                "span_seconds": 15.0,
-                "pace": 0.25,
-                "stops": (0.0, 0.2, 3.0),
-                "pool": {**SMALL["pool"], "disruption": {"maxMoving": 3}},
-            },
+            **MIXED,
+        ),
+        Profile(
+            "clouds",
+            Rates(kills=1.2, cuts=0.2, agent_kills=0.2, reboots=0.1, crashes=0.3, torn=0.05, refusals=0.02),
+            cloud=a_fast_cloud,
+            capacity_milli=1000,
+            settle_seconds=1200.0,
+            **{**MIXED, "nodes": 1, "changes": 2, "span_seconds": 25.0},
         ),
         Profile(
             "servers",

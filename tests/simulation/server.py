@@ -7,9 +7,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.messages import Hello, parse_notice
 from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.manager import Manager
@@ -82,6 +83,7 @@ class SimServer:
         self.store.start()
         machines = self.world.machines.drivers(self.environment)
         self.audit = self.world.machines.audit(self.store, self.environment, machines)
+        self.catalogs = self.world.machines.catalogs(self.store, self.environment)
         rented = () if self.world.rented is None else (self.world.rented.driver(self.environment),)
         messages = (Mailbox(self.world),) if self.world.profile.alerts else ()
         self.manager = Manager(
@@ -103,6 +105,7 @@ class SimServer:
             self.store.subscribe(partial(follow_servers, self.store.server, self.connections, resync))
         self.manager.start()
         self.audit.start()
+        self.catalogs.start()
         self.world.server = self
         if self.world.cluster is not None:
             self.world.cluster.servers.append(self)
@@ -112,6 +115,7 @@ class SimServer:
         assert self.manager is not None
         self.connections.close("the server stops")
         self.audit.stop()
+        self.catalogs.stop()
         self.manager.stop()
         if self.membership is not None:
             self.membership.stop()
@@ -197,6 +201,8 @@ class SimServer:
                 session.send_down(Ack(seq))
                 if end is not None:
                     session.deliver(end)
+            case wire.Notice() if (notice := parse_notice(message)) is not None:
+                self.facts.notice(name, notice)
             case Result(effect=effect, answer=answer):
                 if not self.connections.settle(name, effect, answer):
                     hurry(self.facts, name)

@@ -71,10 +71,12 @@ class SpareLaws:
         return node.is_spare and open_ and node.status.phase not in ("lost", "terminated")
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
-        """Every spare pool has its target, or a reason that needs somebody."""
+        """Every spare pool has its target, or a reason that needs somebody. It backs off only while stock is short."""
+        cloud = self._world.machines.cloud
+        unsettled = UNSETTLED - {"BackingOff"} if cloud and (cloud.full or cloud.refused_types) else UNSETTLED
         for spares in resources.list_all(tx, "spare-pool"):
             ready = conditions.find(spares.status.conditions, "Ready")
-            if ready is None or ready.reason in UNSETTLED:
+            if ready is None or ready.reason in unsettled:
                 yield f"{spares.ref} is not settled: {ready}"
             elif ready.status == "True":
                 nodes = [one for one in resources.list_all(tx, "node") if isinstance(one, Node) and self._counts(one)]

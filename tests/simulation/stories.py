@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from tests.simulation.server import SimServer
-from tests.simulation.world import World
+
+if TYPE_CHECKING:
+    from tests.simulation.server import SimServer
+    from tests.simulation.world import World
 
 
 def write(world: World, work: Callable[[Tx], object]) -> None:

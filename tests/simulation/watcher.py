@@ -65,6 +65,7 @@ class Watcher:
         self.disruptions = DisruptionLaws(world)
         self.rollouts = RolloutLaws(world)
         self.lists = ListLaws(world)
+        self.clouds = world.machines.cloud_laws
         self.owners: dict[str, Bundle | NodeService] = {}
         self._commands: set[tuple[str, str]] = set()
         self.kinds: set[str] = set()
@@ -134,6 +135,8 @@ class Watcher:
                     self._phases.pop(node.name, None)
                     self._world.machines.laws.deleted(node)
                     self.spares.deleted(node)
+                    if self.clouds is not None:
+                        self.clouds.supply.deleted(node)
                 case ResourceDeleted(resource=NodeService() as service):
                     self.services.deleted(service)
                 case Reserved(allocation=allocation):
@@ -155,6 +158,8 @@ class Watcher:
         self.spares.written(resource)
         self.services.written(resource)
         self.disruptions.written(resource)
+        if self.clouds is not None:
+            self.clouds.written(resource)
         match resource:
             case Bundle() | NodeService():
                 self.rollouts.owner_written(self.owners.get(resource.uid), resource)
@@ -246,6 +251,8 @@ class Watcher:
         self.drains.reserved(allocation)
         self.allocations[allocation.id] = allocation
         self.services.reserved(allocation)
+        if self.clouds is not None:
+            self.clouds.reserved(allocation)
         self._reserved_at[allocation.instance] = self._world.scheduler.monotonic
         self._given_up_at[allocation.instance] = frozenset(self._given_up)
         ports = [p for a in self.allocations.values() if a.node == allocation.node for p in a.ports]
@@ -277,6 +284,8 @@ class Watcher:
         """Another instance of the job may run only on a node that was disconnected when this one was placed."""
         self.peers.forking(command)
         self.disruptions.forking(command)
+        if self.clouds is not None:
+            self.clouds.instances.forking(agent, command)
         for node in self._world.nodes:
             for other in list(node.machine.alive()):
                 if other.facts.uid == command.job_uid:
@@ -311,6 +320,8 @@ class Watcher:
         while True:
             self._world.scheduler.sleep(CHECK_SECONDS)
             self._check_instances()
+            if self.clouds is not None:
+                self.clouds.check()
             if self._world.calm() > CHECK_SECONDS:
                 self._world.final_checks.check_waiting_jobs()
             if self._world.calm() > BACK_SECONDS:

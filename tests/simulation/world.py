@@ -15,6 +15,7 @@ from rmctl.store.auth import node_credentials
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db.transaction import Tx
 from tests.simulation.agent import SimAgent
+from tests.simulation.cloud_mix import CloudMix
 from tests.simulation.cluster import Cluster
 from tests.simulation.disk import Disk
 from tests.simulation.environment import Simulated
@@ -70,7 +71,7 @@ class World:
         self.machines = Machines(self, self.profile.cloud(self.random) if self.profile.cloud else None)
         self.registry = Registry()
         self.client = Client(self)
-        self.mix = Mix(self) if self.profile.mixed else None
+        self.mix = (CloudMix if self.profile.cloud else Mix)(self) if self.profile.mixed else None
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 
@@ -114,7 +115,8 @@ class World:
         latency = self.random.choice([0.001, 0.05, 0.3])
         with self.disk.write(self.outside) as tx:
             disconnect = {"silentSeconds": silent, "lostSeconds": self.lost_seconds}
-            resources.create(tx, Ref("pool", "local"), a_pool(disconnect=disconnect, **self.profile.pool))
+            pool = {**self.profile.pool, **({} if self.mix is None else self.mix.pool)}
+            resources.create(tx, Ref("pool", "local"), a_pool(disconnect=disconnect, **pool))
             for zone in ZONES[: self.profile.nodes]:
                 node_credentials.issue_join(tx, f"join-node-{zone[-1]}", f"node-{zone[-1]}", pool="local", ttl=1e9)
         for zone in ZONES[: self.profile.nodes]:

@@ -1,0 +1,36 @@
+"""The laws of the profile `clouds`, behind the hooks that the watcher and the simulated provider call."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.resource import Resource
+from tests.simulation.cloud import CloudWorld
+from tests.simulation.idle_laws import IdleLaws
+from tests.simulation.instance_laws import InstanceLaws
+from tests.simulation.supply_laws import SupplyLaws
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+
+class CloudLaws:
+    def __init__(self, world: World, cloud: CloudWorld) -> None:
+        self.supply = SupplyLaws(world, cloud)
+        self.idle = IdleLaws(world, cloud)
+        self.instances = InstanceLaws(world, cloud)
+
+    def written(self, resource: Resource[Any, Any]) -> None:
+        self.supply.written(resource)
+        self.idle.written(resource)
+        self.instances.written(resource)
+
+    def reserved(self, allocation: Allocation) -> None:
+        self.supply.reserved(allocation)
+        if not allocation.service:
+            self.idle.reserved(allocation.node)
+
+    def check(self) -> None:
+        self.supply.check()
+        self.idle.check()

@@ -1,0 +1,118 @@
+"""Laws about idle instances: none outlives its idle time unreported, and none is terminated with a job's data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from rmctl.resources import conditions
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.resource import Resource
+from tests.simulation.cloud import CloudWorld, Made
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+MARGIN_SECONDS = 20.0
+"""For a drain, a termination whose response is lost, and its retry."""
+
+
+class IdleLaws:
+    """The watcher reports every write, and calls `check` every few seconds. Instances are those of the provider."""
+
+    def __init__(self, world: World, cloud: CloudWorld) -> None:
+        self._world = world
+        self._cloud = cloud
+        self._pool: Pool | None = None
+        self._nodes: dict[str, Node] = {}
+        self._drains: dict[str, Drain] = {}
+        self._connected: set[str] = set()
+        self._condemned: set[str] = set()
+        """Nodes whose instances a person or the provider has asked to give up, whatever data they hold."""
+        self._idle_since: dict[str, float] = {}
+
+    def written(self, resource: Resource[Any, Any]) -> None:
+        match resource:
+            case Pool():
+                self._pool = resource
+            case Node():
+                self._nodes[resource.name] = resource
+                if resource.status.phase == "running" and resource.name not in self._connected:
+                    self._connected.add(resource.name)
+                    self._idle_since.pop(resource.name, None)
+                if resource.deleting or resource.status.phase == "lost":
+                    self._condemned.add(resource.name)
+            case Drain():
+                self._drains[resource.name] = resource
+                if resource.spec.when_empty == "terminate" and resource.spec.reason != "no jobs":
+                    self._condemned.add(resource.name)
+            case Interruption():
+                self._condemned.add(resource.name)
+            case _:
+                pass
+
+    def reserved(self, node: str) -> None:
+        self._idle_since.pop(node, None)
+
+    def terminating(self, node: str) -> None:
+        """An instance with the only copy of a volume is never terminated as idle."""
+        if node not in self._condemned and (jobs := self._jobs_with_data_on(node)):
+            self._world.fail(f"the idle instance of {node} is terminated with the volumes of {jobs}")
+
+    def check(self) -> None:
+        now = self._world.scheduler.monotonic
+        idle = {instance.request.node: instance for instance in self._unreported()}
+        self._idle_since = {node: self._idle_since.get(node, now) for node in idle}
+        for node, instance in idle.items():
+            assert self._pool is not None
+            tier = self._pool.spec.tier(instance.request.tier)
+            assert tier is not None
+            limit = tier.idle_seconds if node in self._connected else tier.startup_grace_seconds
+            seconds = min(now - self._idle_since[node], self._world.calm())
+            if seconds > limit + MARGIN_SECONDS:
+                self._world.fail(f"{instance.id} of {node} has been idle for {seconds:.0f} s, and no condition says so")
+
+    def pending(self) -> bool:
+        """Whether an idle instance has yet to be terminated or reported."""
+        return any(self._unreported())
+
+    def _unreported(self) -> Iterator[Made]:
+        busy = {claim.node for claim in self._world.watcher.allocations.values() if not claim.service}
+        for instance in self._cloud.standing:
+            node = instance.request.node
+            if node not in busy and not self._is_kept(node) and not self._is_reported(instance):
+                yield instance
+
+    def _is_kept(self, name: str) -> bool:
+        """Whether the instance is a spare, is not heard from, or a drain is keeping it. Its node says which."""
+        node, drain = self._nodes.get(name), self._drains.get(name)
+        if node is None or node.status.terminate is not None or name not in self._connected:
+            return False
+        drained = drain is not None and self._world.watcher.drains.closed(name)
+        return (
+            node.is_spare
+            or node.status.phase in ("silent", "lost")
+            or (drained and drain is not None and drain.spec.when_empty == "keep")
+        )
+
+    def _is_reported(self, instance: Made) -> bool:
+        """Whether both its node and its pool say that it holds volumes, or that calls to the provider are failing."""
+        node = self._nodes.get(instance.request.node)
+        if node is None or self._pool is None:
+            return False
+        retained = _is_true(node, "Retained") and _is_true(self._pool, "Retained")
+        failing = node.status.machine is not None and node.status.machine.trouble is not None
+        return (retained and bool(self._jobs_with_data_on(node.name))) or (
+            failing and _is_true(self._pool, "ProviderDegraded")
+        )
+
+    def _jobs_with_data_on(self, node: str) -> list[str]:
+        return [job.name for job in self._world.watcher.jobs.values() if job.status.data_node == node]
+
+
+def _is_true(resource: Resource[Any, Any], condition_type: str) -> bool:
+    condition = conditions.find(resource.status.conditions, condition_type)
+    return condition is not None and condition.status == "True"
