@@ -160,6 +160,15 @@ def test_each_tier_whose_image_never_boots_costs_one_timeout(stage: CascadeStage
 
 
 @only_oci
+@pytest.mark.parametrize("on_disconnect", ["stop", "hold"])
+def test_a_job_awaits_no_stop_on_an_instance_that_never_connected(stage: CascadeStage, on_disconnect: str) -> None:
+    stage.boots = lambda made: made.tags[TIER_TAG] == "good"
+    broken = stage.tier("broken", provisionTimeoutMs=TIMEOUT * 1000)
+    stage.apply(broken, stage.tier("good"), job=a_job_entry(onDisconnect=on_disconnect))
+    stage.run(TIMEOUT + 25, stage.is_running, step=25)
+
+
+@only_oci
 def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stage: CascadeStage) -> None:
     stage.boots = lambda _made: False
     stage.apply(stage.tier("spot", zones=FIRST_TWO, types=3), limits={"machinesPerJobPerHour": 1000})

@@ -175,7 +175,13 @@ def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
         for start in view.effects.values()
         if start.kind == START and start.attempts and (start.state != "rejected" or start.code == CANCELLED)
         if view.instance(start.request["instance"]) is None and _silent_since_start(view.node(start.target), start)
+        if not _cannot_have_arrived(view.node(start.target), start)
     ]
+
+
+def _cannot_have_arrived(node: NodeState, start: EffectRecord) -> bool:
+    """The launched instance's agent has never connected, and no attempt is left that could reach it if it does."""
+    return bool(node.machine) and start.final
 
 
 def _silent_since_start(node: NodeState, start: EffectRecord) -> bool:
