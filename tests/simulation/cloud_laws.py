@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from rmctl.resources.records.allocation import Allocation
@@ -30,6 +31,11 @@ class CloudLaws:
         self.supply.reserved(allocation)
         if not allocation.service:
             self.idle.reserved(allocation.node)
+
+    def leftovers(self) -> Iterator[str]:
+        if self.idle.pending():
+            yield "an idle instance has been neither terminated nor reported"
+        yield from self.instances.leftovers()
 
     def check(self) -> None:
         self.supply.check()

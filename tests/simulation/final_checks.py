@@ -135,7 +135,7 @@ class FinalChecks:
         yield from self._world.watcher.services.leftovers(tx)
         yield from self._world.machines.laws.leftovers(tx)
         if self._world.watcher.clouds is not None:
-            yield from self._world.watcher.clouds.instances.leftovers()
+            yield from self._world.watcher.clouds.leftovers()
         yield from self._ledger(tx)
         yield from self._view(tx, server)
         if self._world.profile.varied:

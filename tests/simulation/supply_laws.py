@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 MARGIN_SECONDS = 10.0
+IN_FLIGHT_SECONDS = 3.0
+"""How long after a launch was abandoned an attempt that had already begun may still reach the provider."""
 SERVICE_VCPUS = 0.5
 """What the node service of features.py takes on every node."""
 
@@ -52,6 +54,8 @@ class SupplyLaws:
         """By node: since when its instance has been awaited."""
         self._never_connected: set[str] = set()
         """Includes nodes that have been deleted."""
+        self._abandoned_at: dict[str, float] = {}
+        """By node: when its jobs were told to go elsewhere."""
         self._charged: defaultdict[str, set[str]] = defaultdict(set)
         """By job uid: the nodes that were launched for it, except those that the provider has failed or reclaimed."""
         self._waiting_since: dict[str, float] = {}
@@ -67,6 +71,8 @@ class SupplyLaws:
                     self._launching[resource.name] = self._world.scheduler.monotonic
                     self._never_connected.add(resource.name)
                 self._nodes[resource.name] = resource
+                if resource.status.machine is not None and resource.status.machine.problem:
+                    self._abandoned_at.setdefault(resource.name, self._world.scheduler.monotonic)
                 if resource.status.phase == "running":
                     self._launching.pop(resource.name, None)
                     self._never_connected.discard(resource.name)
@@ -91,11 +97,9 @@ class SupplyLaws:
 
     def sending(self, request: MachineRequest) -> None:
         """A launch that no job is waiting for any more is not sent again."""
-        since, node = self._launching.get(request.node), self._nodes.get(request.node)
-        if since is None or node is None or node.is_spare or self._world.calm() < MARGIN_SECONDS:
-            return
-        late = self._world.scheduler.monotonic - since - self._tier(request.tier).provision_timeout_seconds
-        if late > MARGIN_SECONDS:
+        now = self._world.scheduler.monotonic
+        late = now - self._abandoned_at.get(request.node, now)
+        if late > IN_FLIGHT_SECONDS:
             self._world.fail(f"the launch of {request.node} is sent {late:.0f} s after its jobs have left")
 
     def check(self) -> None:

@@ -13,6 +13,7 @@ DEFECTS = {defect.name: defect for defect in listed()}
 CHEAP = (
     "skip_replace_cleanup", "no_token", "lost_view_update", "begin_before_end",
     "drain_closes_late", "prospective_uncounted", "exit_code_before_cause", "stop_without_permit", "halt_ignored",
+    "timeout_steers_nothing", "idle_instance_kept", "notices_not_polled",
 )  # fmt: skip
 """Defects that are found within few seeds; `./dev defects` runs all."""
 PROMISED = {
