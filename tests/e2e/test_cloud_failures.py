@@ -17,6 +17,7 @@ from rmctl.resources.records.effect import Rejected
 from rmctl.store import effects, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.moving import drains, interruptions
+from rmctl.store.nodes import restart_clocks
 from tests.simulation.cloud import Fault
 from tests.support.builders import POOL, a_job_entry
 from tests.support.cascade_stage import BUNDLE, JOB, CascadeStage, cascade
@@ -283,3 +284,18 @@ def test_an_interrupted_instance_is_terminated_at_the_timeout_and_replaced_in_it
     status, restarts = stage.get(Ref("interruption", node.name)).status, stage.get(JOB).status.restarts
     assert (status.outcome, status.lost_jobs, restarts.last_hour) == ("nodeGone", ("b/primary/web",), 0)
     assert [reclaim.node for reclaim in stage.get(POOL).status.reclaims] == [node.name] * bool(deadline)
+
+
+@only_oci
+def test_the_audit_records_an_ended_instance_again_after_a_server_start(stage: CascadeStage) -> None:
+    stage.apply(stage.tier("spot"), job=a_job_entry(onDisconnect="hold"))
+    stage.run(10, stage.is_running)
+    ((made,), (node,)) = stage.world.standing, stage.nodes()
+    stage.world.end(made.id, "RECLAIMED")
+    stage.run(1, step=1)
+    stage.audit.settle()
+    stage.run(1, step=1)
+    stage.store.write(restart_clocks)
+    stage.run(1, step=1)
+    stage.audit.settle()
+    stage.run(30, lambda: stage.get(node.ref) is None)

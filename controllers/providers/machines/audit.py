@@ -22,8 +22,10 @@ from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.supply import Supply
+from rmctl.resources.instants import instant
 from rmctl.resources.kinds.pool import InstanceShape, Pool
 from rmctl.resources.names import Ref
+from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
 from rmctl.resources.resource import Resource
@@ -241,11 +243,19 @@ def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], 
     order, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
     if order is None or order.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
         return None
-    if (facts is not None and facts.connected) or ENDED_ANNOTATION in node.annotations:
+    if (facts is not None and facts.connected) or _is_end_recorded(node, facts):
         return None
     young = (order.completed_at or tx.now) + settle_seconds > tx.now
     state = states.get(order.external_ref or "", "unlisted")
     return order.external_ref if state == "ended" or (state == "unlisted" and not young) else None
+
+
+def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
+    """A node ignores a record that predates its last heartbeat, and every server start resets that time."""
+    with suppress(KeyError, ValueError):
+        recorded_at = instant(node.annotations[ENDED_ANNOTATION])
+        return facts is None or recorded_at > facts.last_heartbeat
+    return False
 
 
 def _settle(tx: Tx, region: Region) -> list[Finding]:
