@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.resource import Resource
 from tests.simulation.cloud import CloudWorld
@@ -13,6 +14,7 @@ from tests.simulation.instance_laws import InstanceLaws
 from tests.simulation.supply_laws import SupplyLaws
 
 if TYPE_CHECKING:
+    from tests.simulation.agent import SimAgent
     from tests.simulation.world import World
 
 
@@ -31,6 +33,10 @@ class CloudLaws:
         self.supply.reserved(allocation)
         if not allocation.service:
             self.idle.reserved(allocation.node)
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        self.instances.forking(agent, command)
+        self.idle.forking(agent.name, command)
 
     def leftovers(self) -> Iterator[str]:
         if self.idle.pending():

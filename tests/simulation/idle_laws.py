@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
@@ -32,6 +33,8 @@ class IdleLaws:
         self._connected: set[str] = set()
         self._condemned: set[str] = set()
         """Nodes whose instances a person or the provider has asked to give up, whatever data they hold."""
+        self._last_started_on: dict[str, str] = {}
+        """By the uid of a job with volumes. It may have written to them without ever becoming ready."""
         self._idle_since: dict[str, float] = {}
 
     def written(self, resource: Resource[Any, Any]) -> None:
@@ -56,6 +59,10 @@ class IdleLaws:
 
     def reserved(self, node: str) -> None:
         self._idle_since.pop(node, None)
+
+    def forking(self, node: str, command: StartJob) -> None:
+        if command.spec.container is not None and command.spec.container.volumes:
+            self._last_started_on[command.job_uid] = node
 
     def terminating(self, node: str) -> None:
         """An instance with the only copy of a volume is never terminated as idle."""
@@ -110,7 +117,8 @@ class IdleLaws:
         )
 
     def _jobs_with_data_on(self, node: str) -> list[str]:
-        return [job.name for job in self._world.watcher.jobs.values() if job.status.data_node == node]
+        jobs = self._world.watcher.jobs.values()
+        return [job.name for job in jobs if (job.status.data_node or self._last_started_on.get(job.uid)) == node]
 
 
 def _is_true(resource: Resource[Any, Any], condition_type: str) -> bool:

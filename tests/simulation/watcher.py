@@ -285,7 +285,7 @@ class Watcher:
         self.peers.forking(command)
         self.disruptions.forking(command)
         if self.clouds is not None:
-            self.clouds.instances.forking(agent, command)
+            self.clouds.forking(agent, command)
         for node in self._world.nodes:
             for other in list(node.machine.alive()):
                 if other.facts.uid == command.job_uid:
