@@ -56,7 +56,7 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
         for position, gpu in enumerate(planned_devices(shape))
     ]
     board = node_devices(atoms) if atoms else None
-    return Shape(shape.instance_type, capacity, {**machine.labels, **reported}, board=board)
+    return Shape(shape.instance_type, capacity, {**machine.labels, **reported}, board=board, price=shape.price_per_hour)
 
 
 def planned_devices(shape: InstanceShape) -> tuple[Device, ...]:

@@ -176,6 +176,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
         ),
         zones=supply.zones(tier, tier.places),
         max_nodes=tier.max_nodes,
+        by_price=tier.chooses_cheapest,
     )
 
 

@@ -188,8 +188,18 @@ class Cascade:
                 if not best.violated:
                     continue
             machine = self.finder.machine(tier) if tier.elastic else ""
-            if isinstance(machine, NewMachine) and not (compliant and machine.violated):
+            if not isinstance(machine, NewMachine) or (compliant and machine.violated):
+                continue
+            if not self._is_undercut(machine, tier):
                 yield Provision(tier.name, machine.shape, machine.zones, machine.violated)
+
+    def _is_undercut(self, machine: NewMachine, tier: TierPolicy) -> bool:
+        """When a tier's small types are sold out, a small job must not get a huge one that a later tier undercuts."""
+        if not (tier.by_price and machine.is_substitute):
+            return False
+        later_tiers = self.policy.tiers[self.policy.tiers.index(tier) + 1 :]
+        offers = (self.finder.machine(later) for later in later_tiers if later.elastic)
+        return any(isinstance(offer, NewMachine) and machine.is_undercut_by(offer) for offer in offers)
 
     def _give_second_chance(self, *, compliant: bool) -> Placed | None:
         """Try excluded nodes again before a machine is started or the request is refused."""

@@ -49,6 +49,8 @@ class Shape:
     """Why no machine of this type can be started now, whatever the job needs."""
     budget: float | None = None
     """If its price closes it: how much the pool must be allowed to spend per hour for one more."""
+    price: float | None = None
+    """Per hour."""
     zones: tuple[str, ...] | None = None
     """The zones in which it can be launched now, if these are fewer than the tier's."""
 
@@ -64,6 +66,8 @@ class TierPolicy:
     shapes: tuple[Shape, ...] = ()
     zones: tuple[str, ...] = ()
     max_nodes: int | None = None
+    by_price: bool = False
+    """Whether `shapes` is sorted by price. If so, a substitute for a closed shape competes with later tiers."""
     closed: str = ""
     """Why no machine of this tier can be started now, whatever the job needs."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import takewhile
 from typing import NamedTuple
 
 from rmctl.placement.claims import devices_on
@@ -22,6 +23,13 @@ class NewMachine(NamedTuple):
     shape: Shape
     zones: tuple[str, ...]
     violated: tuple[str, ...]
+    is_substitute: bool = False
+    """An earlier shape fits too, but is closed."""
+
+    def is_undercut_by(self, other: NewMachine) -> bool:
+        price, other_price = self.shape.price, other.shape.price
+        is_cheaper = price is not None and other_price is not None and other_price < price
+        return is_cheaper and len(other.violated) <= len(self.violated)
 
 
 def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, nodes: int) -> NewMachine | str:
@@ -51,7 +59,9 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
     options = [option for shape in fitting if (option := _in_best_zones(request, context, shape)) is not None]
     if not options:
         return "no instance type is available in the zone of the jobs that this one must join"
-    return min(options, key=lambda option: len(option.violated))
+    best = min(options, key=lambda option: len(option.violated))
+    earlier = takewhile(lambda pair: pair[0] is not best.shape, zip(tier.shapes, misfits, strict=True))
+    return best._replace(is_substitute=any(problem == shape.closed for shape, problem in earlier))
 
 
 def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewMachine | None:

@@ -132,6 +132,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
         provider.apply_bundle("second", requirements={"requiredCapabilities": ["fast"], **HALF_A_T4})
         provider.condition("bundle/second", "Ready", "AllRunning")
         assert len(provider.site.world.made) == 2
+        assert "ZoneUnknown" not in provider.fleet.rmctl("events", "--for", "bundle/first").out
         if provider.kind == "aws":
             until(lambda: provider.metadata.requests)
         else:

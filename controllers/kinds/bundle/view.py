@@ -85,7 +85,7 @@ def _domain(name: str, reader: Reader) -> Domain | None:
     spec = pool.spec if isinstance(pool, Pool) else None
     tier = None if spec is None else spec.tier(node.spec.tier) if node.spec.tier else spec.fixed_tier
     cloud, durable = ("", True) if tier is None else (tier.kind, tier.durable)
-    return Domain(name, node.status.zone or "", cloud, durable)
+    return Domain(name, node.status.zone or node.spec.zone or "", cloud, durable)
 
 
 def ready_of(job: Job) -> Condition | None:

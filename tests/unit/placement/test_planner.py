@@ -203,6 +203,23 @@ def test_a_new_instance_wins_over_a_node_of_its_tier_that_breaks_more_rules():
     assert answer(a_backup(forbid=forbid), fleet, policy) == Provision("on-demand", LARGE, (), ("sameCloud",))
 
 
+@pytest.mark.parametrize(
+    ("by_price", "closed", "large_price", "expected"),
+    [
+        (True, "sold out", 0.3, ("on-demand", "m5.large")),
+        (True, "sold out", 0.08, ("spot", "m5.xlarge")),
+        (False, "sold out", 0.3, ("spot", "m5.xlarge")),
+        (True, "", 0.3, ("spot", "m5.large")),
+    ],
+)
+def test_a_substitute_for_a_sold_out_type_yields_to_a_cheaper_later_tier(by_price, closed, large_price, expected):
+    shapes = (replace(SMALL, price=0.2, closed=closed), replace(LARGE, price=large_price))
+    spot = replace(ON_DEMAND, name="spot", shapes=shapes, by_price=by_price)
+    policy = PoolPolicy(tiers=(spot, replace(ON_DEMAND, shapes=(replace(SMALL, price=0.1),))), provisioning=True)
+    launch = answer(a_request(), a_fleet(), policy)
+    assert (launch.tier, launch.shape.instance_type) == expected
+
+
 def test_an_unknown_zone_may_be_the_zone_of_the_primary():
     forbid = Forbid(zones=frozenset({"z1"}), zone_clouds=frozenset({"aws"}))
     policy = PoolPolicy(tiers=(ON_DEMAND,), provisioning=True)
