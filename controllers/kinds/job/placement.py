@@ -41,7 +41,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import are_planned
+from rmctl.resources.records.machine import SKIPPED, are_planned
 
 AGENTS_SECONDS = 1.0
 """How often a job checks for agents after a start of the server."""
@@ -406,10 +406,17 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
         condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, lacking) if stuck else None,
-        next_pass=builder.now + (SPACING_SECONDS[0] if avoided_once else retry_seconds(builder.view.waiting_jobs)),
+        next_pass=builder.now + SPACING_SECONDS[0] if avoided_once else _next_plan_at(builder),
         no_place=True,
         cite=event,
     )
+
+
+def _next_plan_at(builder: DecisionBuilder) -> float:
+    """Nothing enqueues a job when a skipped tier reopens. A long queue is planned often enough without that."""
+    view = builder.view
+    skips = (entry.until for entry in view.supply.sold_out if entry.code == SKIPPED)
+    return min((builder.now + retry_seconds(view.waiting_jobs), *(skips if view.waiting_jobs <= LONG_LINE else ())))
 
 
 def retry_seconds(waiting_jobs: int) -> float:

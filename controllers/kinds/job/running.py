@@ -71,11 +71,14 @@ def _reservation(builder: DecisionBuilder, claim: Allocation) -> TakenFrom | Non
 
 
 def _start(builder: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
-    """Order the start at its time, unless the job has been stopped since its capacity was claimed."""
+    """Order the start at its time, unless the job has been stopped since its capacity was claimed.
+
+    A released claim uses up its attempt, which may have named a launched node: the next launch needs another name.
+    """
     spec, node = builder.job.spec, claim.node
     if not spec.active or spec.placing_stopped or is_drained(builder, node):
         cause = "is not needed any more" if not is_drained(builder, node) else f"{node} is being drained"
-        released = builder.adding(claims=(Release(claim.id),))
+        released = builder.with_status(attempt=builder.status.next_attempt).adding(claims=(Release(claim.id),))
         return released.report(_starting(f"{cause}: releases its place on {node}"), next_pass=builder.now)
     older = blocking_instances(builder)
     if older:

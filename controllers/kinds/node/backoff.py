@@ -25,7 +25,10 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UN
 
 TIER_BUDGET_FRACTION = 0.2
 """Of the provision timeout: how much time a tier's failures may take before it is skipped."""
-SKIP_SECONDS = 60.0
+SKIP_FRACTION = 0.02
+"""Of the provision timeout: how long a skip lasts. A job that no later tier can serve loses this much per failure."""
+MIN_SKIP_SECONDS = 5.0
+"""Time for the jobs to be scheduled again, and for the failed launch to stop counting against the pool's limits."""
 MAX_ROTATION_SECONDS = 3600.0
 UNREACHABLE_RENEWAL_SECONDS = 60.0
 UNDERSIZED_SECONDS = 3600.0
@@ -184,15 +187,20 @@ def _quota_of(provider: str, instance_type: str) -> str:
 def _skipped_tiers(pool: PoolSpec, entries: Sequence[SoldOut], now: float) -> Iterator[SoldOut]:
     """Every failure in the pool renews these, because that is when a job is scheduled again.
 
-    Once the later tiers have nothing left to try, they expire, and the skipped tiers' other options get their turn.
+    A tier yields only to later tiers that have wasted less time, or the last tier could keep a job for one timeout per
+    zone. The skips are short, in case those tiers cannot serve the job. A tier reopens after those that it yields to.
     """
-    for tier in pool.tiers:
-        failures = [entry for entry in entries if entry.tier == tier.name]
-        wasted = sum(entry.wasted_seconds for entry in failures)
-        if _later_tiers(pool, tier) and wasted >= TIER_BUDGET_FRACTION * tier.provision_timeout_seconds:
-            worst = max(failures, key=lambda entry: entry.wasted_seconds)
+    failures = {tier.name: [entry for entry in entries if entry.tier == tier.name] for tier in pool.tiers}
+    wasted = {name: sum(entry.wasted_seconds for entry in group) for name, group in failures.items()}
+    ends: dict[str, float] = {}
+    for tier in reversed(pool.tiers):
+        preferred = [later.name for later in _later_tiers(pool, tier) if wasted[later.name] < wasted[tier.name]]
+        if preferred and wasted[tier.name] >= TIER_BUDGET_FRACTION * tier.provision_timeout_seconds:
+            seconds = max(SKIP_FRACTION * tier.provision_timeout_seconds, MIN_SKIP_SECONDS)
+            ends[tier.name] = max(ends.get(name, now) for name in preferred) + seconds
+            worst = max(failures[tier.name], key=lambda entry: entry.wasted_seconds)
             reason = f"later tiers are tried first: {worst.reason}"
-            yield SoldOut(worst.pool, tier.name, "", "", now + SKIP_SECONDS, reason, SKIPPED)
+            yield SoldOut(worst.pool, tier.name, "", "", ends[tier.name], reason, SKIPPED)
 
 
 def _merged(existing: Sequence[SoldOut], new: Sequence[SoldOut]) -> tuple[SoldOut, ...]:

@@ -72,8 +72,25 @@ def test_a_tier_is_skipped_once_its_failures_add_up_and_again_at_each_later_fail
     earlier = SoldOut("local", "one", "m6i.large", "a", NOW + 100, "none left", "NO_CAPACITY", wasted_seconds=110)
     assert [entry.code for entry in fail(pool, "NO_CAPACITY", 9, earlier)] == ["NO_CAPACITY"]
     skipped, _ = fail(pool, "NO_CAPACITY", 10, earlier)
-    assert skipped == SoldOut("local", "one", "", "", NOW + 60, "later tiers are tried first: none left", "SKIPPED")
-    assert fail(pool, "NO_CAPACITY", 500, replace(earlier, wasted_seconds=120), tier="two")[:-1] == (skipped,)
+    assert skipped == SoldOut("local", "one", "", "", NOW + 12, "later tiers are tried first: none left", "SKIPPED")
+    assert fail(pool, "NO_CAPACITY", 100, replace(earlier, wasted_seconds=120), tier="two")[:-1] == (skipped,)
+
+
+@pytest.mark.parametrize(
+    ("tiers", "first_wasted", "skips"),
+    [
+        (("one", "two"), 120, {}),
+        (("one", "two"), 1200, {"one": 12}),
+        (("one", "two", "three"), 120, {"one": 12, "two": 12}),
+        (("one", "two", "three"), 1200, {"one": 24, "two": 12}),
+    ],
+)
+def test_the_tier_that_has_wasted_less_time_gets_the_next_turn(
+    tiers: tuple[str, ...], first_wasted: int, skips: dict[str, int]
+) -> None:
+    earlier = SoldOut("local", "one", "m6i.large", "a", NOW + 100, "", "TERMINATED", wasted_seconds=first_wasted)
+    entries = fail(a_pool(*tiers), "BOOT_TIMEOUT", 600, earlier, tier="two")
+    assert {entry.tier: entry.until - NOW for entry in entries if entry.code == "SKIPPED"} == skips
 
 
 def test_a_failure_never_shortens_a_backoff() -> None:
