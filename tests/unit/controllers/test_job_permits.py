@@ -180,6 +180,14 @@ def test_a_job_that_has_not_started_leaves_a_drained_node_immediately():
     assert (on.effects["start/1/1"].code, on.effects["start/1/2"].target) == ("cancelled", "node-b")
 
 
+def test_a_job_that_releases_an_unstarted_claim_uses_up_the_attempt():
+    """The attempt names a launched node, so the next launch would otherwise get the drained node's name."""
+    on = stage(peers={"db": []})
+    on.settle()
+    drain(on, "node-a").settle()
+    assert (on.job.status.node, on.job.status.instance_id) == ("node-b", NEW)
+
+
 @pytest.mark.parametrize(
     ("force", "labels", "evicted"), [(False, {}, False), (True, {DRAIN_LABEL: "d-1"}, False), (True, {}, True)]
 )
