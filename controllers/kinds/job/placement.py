@@ -415,8 +415,10 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
 def _next_plan_at(builder: DecisionBuilder) -> float:
     """Nothing enqueues a job when a skipped tier reopens. A long queue is planned often enough without that."""
     view = builder.view
-    skips = (entry.until for entry in view.supply.sold_out if entry.code == SKIPPED)
-    return min((builder.now + retry_seconds(view.waiting_jobs), *(skips if view.waiting_jobs <= LONG_LINE else ())))
+    times = [builder.now + retry_seconds(view.waiting_jobs)]
+    if view.waiting_jobs <= LONG_LINE:
+        times += [entry.until for entry in view.supply.sold_out if entry.code == SKIPPED]
+    return min(times)
 
 
 def retry_seconds(waiting_jobs: int) -> float:
