@@ -49,7 +49,7 @@ class RolloutLaws:
         self._world = world
         self._releases: dict[str, Release] = {}
         self._first_released_at: dict[tuple[object, ...], float] = {}
-        """By group and version. A job that is down can be the first batch too."""
+        """By group and version. A job that is down, or is created during the rollout, can be the first batch too."""
         self._ready: set[str] = set()
         """Jobs whose latest status says that they are ready with their version."""
         self._released_now: list[Job] = []
@@ -70,7 +70,10 @@ class RolloutLaws:
 
     def job_written(self, before: Job | None, job: Job) -> None:
         owner = self._world.watcher.owners.get(job.owner or "")
-        if before is None or owner is None:
+        if owner is None:
+            return
+        if before is None:
+            self._created(job)
             return
         if before.generation == job.generation:
             (self._ready.add if _is_ready_with_spec(job) else self._ready.discard)(job.uid)
@@ -85,6 +88,12 @@ class RolloutLaws:
         if ready_instance(before) is not None and _is_service(before) and _is_service(job):
             self._check_batch(owner, job, version)
             self._releases[job.uid] = Release(version, owner.generation, self._world.scheduler.now)
+
+    def _created(self, job: Job) -> None:
+        version = version_of(job.spec)
+        peers = (other for other in self._world.watcher.jobs.values() if same_group(job, other))
+        if not job.spec.node_service and any(version_of(other.spec) != version for other in peers):
+            self._first_released_at.setdefault(_group_version(job, version), self._world.scheduler.now)
 
     def _check_batch(self, owner: Owner, job: Job, version: str) -> None:
         """A ready job receives a version only while its batch has room, and after the first batch has passed."""
