@@ -69,7 +69,8 @@ def empty_patterns(tier: Tier, catalog: TierCatalog) -> Iterator[str]:
         elif Exclusion.NO_PRICE not in reasons or "prices" not in catalog.problems:
             nearest = max((reason for reason in reasons if reason), key=lambda reason: reason.value)
             example = next(offering for offering in offerings if _exclusion(tier, catalog, offering) is nearest)
-            yield f'"{pattern}" matches no usable type: {example.shape.instance_type} {_words(nearest, tier, example)}'
+            reason = _words(nearest, tier, catalog, example)
+            yield f'"{pattern}" matches no usable type: {example.shape.instance_type} {reason}'
 
 
 def _matching(catalog: TierCatalog, pattern: str) -> list[Offering]:
@@ -92,14 +93,17 @@ def _exclusion(tier: Tier, catalog: TierCatalog, offering: Offering) -> Exclusio
     return None
 
 
-def _words(exclusion: Exclusion, tier: Tier, offering: Offering) -> str:
+def _words(exclusion: Exclusion, tier: Tier, catalog: TierCatalog, offering: Offering) -> str:
     match exclusion:
         case Exclusion.ARCHITECTURE:
             return f"is {offering.architecture}, which is not the tier's machine.architecture"
         case Exclusion.FLEXIBLE:
             return "has a flexible size; declare it in candidateInstanceTypes"
         case Exclusion.ZONES:
-            return "is not offered in the tier's zones"
+            if not offering.zones:
+                return "is not offered in any zone of the region"
+            zones = ", ".join(sorted(catalog.zones_of(tier.subnet_places, tier.zones) or ()))
+            return f"is not offered in the tier's zones ({zones}), only in {', '.join(sorted(offering.zones))}"
         case Exclusion.NO_DRIVERS:
             return "has GPUs, and a stock image has no drivers; use machine.image, or install them in machine.setup"
         case Exclusion.NO_PRICE:

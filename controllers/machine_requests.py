@@ -21,6 +21,8 @@ from rmctl.resources.records.effect import Effect
 RUN, TERMINATE = "RunMachine", "TerminateMachine"
 ENDED_ANNOTATION = "rmctl/machine-ended"
 """Of a node whose machine its provider no longer has: since when that is known."""
+UNREACHABLE_BACKOFF_SECONDS = 180.0
+"""How long a tier is avoided after its provider has not responded to a launch."""
 CREDENTIALS_SECONDS = 300.0
 """How long nothing is ordered in a place after a refusal of the server's credentials."""
 JOIN_TOKEN = "{joinToken}"  # noqa: S105  it stands for the token

@@ -188,18 +188,20 @@ def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
         return planned if places == tier.places else replace(planned, zones=supply.zones(tier, places))
     backoffs = supply.backoffs(tier, shape.instance_type)
     if not backoffs:
-        return replace(planned, closed=f"{tier.kind} does not offer {shape.instance_type} in the tier's zones")
+        zones = ", ".join(supply.zones(tier, tier.places))
+        where = f"the tier's zones ({zones})" if zones else "the tier's zones"
+        return replace(planned, closed=f"{tier.kind} does not offer {shape.instance_type} in {where}")
     first = min(backoffs, key=lambda entry: (entry.place != "", entry.until))
     reason = f": {first.reason}" if first.reason else ""
     until = rfc3339(float(int(first.until)))
-    return replace(planned, closed=f"{tier.kind} gives no {shape.instance_type} until {until}{reason}")
+    return replace(planned, closed=f"{shape.instance_type} is being avoided until {until}{reason}")
 
 
 def _affordable(shape: Shape, price: float, budget: float | None, spent: float) -> Shape:
     """The shape, closed if it would cost more than the pool may spend. A price that is not known counts as 0."""
     if shape.closed or budget is None or spent + price <= budget + ROUNDING:
         return shape
-    costs = f"{shape.instance_type} costs {price:g} an hour"
+    costs = f"{shape.instance_type} costs {price:g} per hour"
     limit = f"the pool spends {round(spent, 4):g} of at most {budget:g}"
     return replace(shape, closed=f"{costs}, and {limit}", budget=round(spent + price, 4))
 

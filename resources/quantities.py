@@ -28,16 +28,16 @@ def plain(amount_milli: int) -> str:
 
 
 def format_price(price: float) -> str:
-    """`0.04 an hour`, in the currency of the pool's manifest"""
-    return f"{_price(price)} an hour"
+    """`0.04 per hour`, in the currency of the pool's manifest"""
+    return f"{_price(price)} per hour"
 
 
 def format_spend(price: float, ceiling: float | None, unpriced: int = 0) -> str:
-    """`0.08 of at most 0.2 an hour, without 1 machine whose price is not known`"""
+    """`0.08 of at most 0.2 per hour, without 1 machine whose price is not known`"""
     most = "" if ceiling is None else f" of at most {_price(ceiling)}"
     machines = "machine" if unpriced == 1 else "machines"
     more = f", without {unpriced} {machines} whose price is not known" if unpriced else ""
-    return f"{_price(price)}{most} an hour{more}"
+    return f"{_price(price)}{most} per hour{more}"
 
 
 def _price(price: float) -> str:

@@ -168,6 +168,8 @@ def _summarize_node(node: Document, state: Ready, _now: float, tiers: Tiers) -> 
     for block in status.get("noSchedule") or ():
         by = spec.get("cordonReason") if block.get("by") == "spec" else block.get("by")
         blocks.setdefault(str(block.get("reason", "")).lower(), []).extend([str(by)] if by else [])
+    if spec.get("provider", "agent") != "agent" and state.reason in ("Booting", "ProvisionFailed"):
+        blocks.pop("unreachable", None)  # the message already says that its agent has not connected
     closed = (f"{reason} ({', '.join(causes)})" if causes else reason for reason, causes in blocks.items())
     is_spare = spec.get("spare") is not None and not (status.get("spare") or {}).get("consumed")
     return where, ", ".join(

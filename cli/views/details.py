@@ -10,6 +10,7 @@ from rmctl.cli.views.wire import Document, World, format_number, integer, metada
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_price, format_spend
+from rmctl.resources.records.backoff_groups import group_backoffs
 from rmctl.resources.records.exits import signal_name
 
 Pair = tuple[str, str]
@@ -36,7 +37,8 @@ def _pool(pool: Document, _world: World) -> list[Pair]:
     tiers = {tier.get("name"): tier for tier in status(pool).get("tiers") or ()}
     for tier in spec(pool).get("tiers") or ():
         found = tiers.get(tier.get("name"), {})
-        kind = f"{tier.get('kind')}, {tier.get('scaleOut')}, {tier.get('packingStrategy', 'binpack')}"
+        mode = f", {tier.get('launchMode', 'on-demand')}" if tier.get("scaleOut") == "elastic" else ""
+        kind = f"{tier.get('kind')}, {tier.get('scaleOut')}{mode}, {tier.get('packingStrategy', 'binpack')}"
         free = f", {format_number(found['freeCapacity'])} vcpu free" if "freeCapacity" in found else ""
         most = f" of at most {found['maxNodes']}" if found.get("maxNodes") is not None else ""
         coming = f", {found['prospective']} on the way" if found.get("prospective") else ""
@@ -44,10 +46,13 @@ def _pool(pool: Document, _world: World) -> list[Pair]:
         pairs += [(f"Tier {tier.get('name')}", kind), ("Nodes", nodes)]
         if found.get("pricePerHour") is not None:
             pairs += [("Price", format_price(found["pricePerHour"])), BLANK]
-        for place in found.get("backoff") or ():
-            where = f" in {place['zone']}" if place.get("zone") else ""
-            until = f"{place.get('instanceType') or 'all types'}{where} until {time_of_day(place.get('until'))}"
-            pairs += [("Refused", until), ("Because", str(place.get("reason") or "-"))]
+        backoffs = (
+            (entry.get("instanceType") or "all types", entry.get("zone", ""), entry["until"], entry.get("reason", ""))
+            for entry in found.get("backoff") or ()
+        )
+        for types, place, until, reason in group_backoffs(backoffs):
+            where = f" in {place}" if place else ""
+            pairs += [("Avoiding", f"{types}{where} until {time_of_day(until)}"), ("Because", reason or "-")]
     spend = status(pool).get("spend")
     if spend:
         text = format_spend(spend.get("perHour") or 0, spend.get("ceiling"), spend.get("unpriced") or 0)

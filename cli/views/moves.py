@@ -115,6 +115,8 @@ def next_step(document: Document) -> str:
             return f"rmctl uncordon {node}"
         case ("drain", "Migrating" | "Terminating") | ("interruption", "Draining"):
             return f"rmctl get drain/{node} -w"
+        case "node", _ if found.get("terminate"):
+            return f"rmctl why node/{name(document)}"
         case "node", _ if any(block.get("reason") == "draining" for block in found.get("noSchedule") or ()):
             return f"rmctl get drain/{name(document)} -w" if found.get("jobs") else f"rmctl uncordon {name(document)}"
         case _:

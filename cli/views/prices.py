@@ -1,4 +1,4 @@
-"""The machines that a plan would buy."""
+"""The instances that a plan would launch."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from rmctl.resources.quantities import format_price, format_spend
 
 
 def purchase_lines(plan: Document) -> Iterator[str]:
-    """The machines that a plan would buy, equal ones together, and what their pools would spend."""
+    """The instances that a plan would launch, equal ones together, and what their pools would spend."""
     yield from planned_catalog_lines(plan)
     counts = Counter(tuple(_cells(machine)) for machine in plan.get("machines") or ())
     if counts:
-        yield "machines that would be bought"
+        yield "instances that would be launched"
         for line in lines([(str(count), *cells) for cells, count in counts.items()]):
             yield f"  {line}"
     for pool in plan.get("spend") or ():
@@ -27,7 +27,7 @@ def purchase_lines(plan: Document) -> Iterator[str]:
 
 def _cells(machine: Document) -> tuple[str, ...]:
     price = machine.get("pricePerHour")
-    place = machine.get("subnet") or machine.get("zone") or machine.get("region")
+    place = machine.get("zone") or machine.get("subnet") or machine.get("region")
     return (
         str(machine.get("instanceType")),
         str(machine.get("launchMode")),

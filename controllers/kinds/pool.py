@@ -8,7 +8,7 @@ from typing import ClassVar, TypeVar
 
 from rmctl.controllers import kept_volumes
 from rmctl.controllers.catalog_report import catalog_conditions, catalog_status
-from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
+from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.placement_requests import policy_of
@@ -21,7 +21,6 @@ from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import (
-    NO_MACHINE,
     BackOff,
     Pool,
     PoolStatus,
@@ -50,11 +49,11 @@ NO_STOCK = frozenset({"NO_CAPACITY", "SUBNET_FULL", "NOT_OFFERED", "QUOTA", "REC
 DEGRADED_BY_CODE = {UNREACHABLE: "Unreachable", THROTTLED: "Throttled", BOOT_TIMEOUT: "BootTimeout"}
 DEGRADED = {
     "TerminateFailed": "is not terminating instances, which may still be billed",
-    "BadCredentials": "refuses the credentials of the server",
-    "Unreachable": "cannot be reached, or does not answer",
-    "Throttled": "limits the calls of the server",
+    "BadCredentials": "is refusing the server's credentials",
+    "Unreachable": "is not responding",
+    "Throttled": "is throttling the server's calls",
     "BootTimeout": "launched an instance that did not join",
-    "OutOfStock": "has no machines",
+    "OutOfStock": "has insufficient capacity",
 }
 """Reasons of ProviderDegraded, the gravest first."""
 
@@ -120,7 +119,7 @@ class PoolController:
         )
         troubles = _troubles(resource, view, tiers)
         found = (
-            *_conditions(resource, view, silent, unhealthy_nodes, view.claimed, cap, troubles.values()),
+            *_conditions(resource, view, silent, unhealthy_nodes, troubles.values()),
             *_provider_state(resource, troubles),
             *_churn(resource, reclaims, recommendations),
             *kept_volumes.pool_conditions(view.nodes),
@@ -175,7 +174,7 @@ def _provider_state(pool: Pool, troubles: Mapping[str, str]) -> Iterable[Conditi
     if troubles:
         yield condition("ProviderDegraded", True, next(iter(troubles)), "; ".join(troubles.values()))
     elif conditions.find(pool.status.conditions, "ProviderDegraded") is not None:
-        yield condition("ProviderDegraded", False, "Recovered", "no cloud refuses or delays the orders of this pool")
+        yield condition("ProviderDegraded", False, "Recovered", "no provider is refusing or delaying this pool's calls")
 
 
 def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff | None:
@@ -190,9 +189,25 @@ def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff
         last = BackOff(instance_type=found.instance_type, zone=found.place, until=found.until, reason=found.reason)
     if last is None or now >= _refused_at(last) + HOUR:
         return None
-    machines = (node.status.machine for node in view.nodes if node.spec.tier == tier.name)
-    launched = (one.booting_since for one in machines if one is not None and one.booting_since is not None)
-    return None if max(launched, default=0.0) > _refused_at(last) else last
+    return None if _last_launch(view, tier.name) > _refused_at(last) else last
+
+
+def _last_launch(view: PoolView, tier: str | None) -> float:
+    """When the provider last accepted a launch of the tier, or 0."""
+    machines = (node.status.machine for node in view.nodes if node.spec.tier == tier)
+    return max((machine.booting_since or 0.0 for machine in machines if machine is not None), default=0.0)
+
+
+def _is_abandoned(node: Node) -> bool:
+    """Whether its launch has failed without a known instance. The node only remains in case one appears."""
+    machine = node.status.machine
+    return machine is not None and bool(machine.problem) and node.status.phase == "prospective"
+
+
+def _outage_is_over(node: Node, view: PoolView) -> bool:
+    """An abandoned launch keeps its last error until it is looked up again, which may take minutes."""
+    since = None if node.status.machine is None else node.status.machine.unreachable_since
+    return since is not None and _is_abandoned(node) and _last_launch(view, node.spec.tier) > since
 
 
 def _refused_at(refused: BackOff) -> float:
@@ -204,6 +219,8 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
     found: dict[str, tuple[str, str]] = {}
     kinds = {tier.name: tier.kind for tier in pool.spec.tiers}
     for entry in view.sold_out:
+        if entry.code == UNREACHABLE and _last_launch(view, entry.tier) > entry.until - UNREACHABLE_BACKOFF_SECONDS:
+            continue
         if entry.code in DEGRADED_BY_CODE and entry.tier in kinds:
             found[DEGRADED_BY_CODE[entry.code]] = kinds[entry.tier], entry.reason
     unterminated = 0
@@ -213,7 +230,7 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[s
             more = f" and {unterminated} more" if unterminated else ""
             found["TerminateFailed"] = node.spec.provider, f"{node.status.provider_id}{more}: {trouble.message}"
             unterminated += 1
-        elif trouble is not None:
+        elif trouble is not None and not _outage_is_over(node, view):
             found[trouble.reason] = node.spec.provider, trouble.message
     refusals = {one.name: one.refused.reason for one in tiers if one.refused is not None}
     for tier in pool.spec.tiers:
@@ -235,14 +252,14 @@ def _churn(pool: Pool, reclaims: Sequence[Reclaim], recommendations: Sequence[Re
     parts = []
     if reclaims:
         names = ", ".join(dict.fromkeys(one.node for one in reclaims))
-        parts.append(f"{counted(len(reclaims), 'machine')} taken away by the provider within an hour: {names}")
+        parts.append(f"{counted(len(reclaims), 'instance')} reclaimed by the provider within an hour: {names}")
     if len(recommendations) > 1:
         names = ", ".join(dict.fromkeys(recommendation.node for recommendation in recommendations))
         parts.append(f"{len(recommendations)} rebalance recommendations within an hour: {names}")
     if parts:
         yield condition("Churn", True, "Reclaims" if reclaims else "Rebalance", "; ".join(parts))
     elif conditions.find(pool.status.conditions, "Churn") is not None:
-        yield condition("Churn", False, "NoReclaims", "no machine was taken away by the provider within the last hour")
+        yield condition("Churn", False, "NoReclaims", "no instance was reclaimed by the provider within the last hour")
 
 
 def _spend(pool: Pool, view: PoolView) -> Spend | None:
@@ -257,14 +274,15 @@ def _spend(pool: Pool, view: PoolView) -> Spend | None:
 def _tier(tier: Tier, view: PoolView, home: str, refused: BackOff | None) -> TierStatus:
     """Nodes without a tier belong to the fixed one."""
     mine = [node for node in view.nodes if (node.spec.tier or home) == tier.name]
+    launched = [node for node in mine if node.spec.provider != "agent" and not _is_abandoned(node)]
     closed = (one for one in view.sold_out if one.tier == tier.name)
     return TierStatus(
         name=tier.name,
         nodes=len(mine),
-        prospective=sum(node.status.phase in COMING for node in mine if node.spec.provider != "agent"),
+        prospective=sum(node.status.phase in COMING for node in launched),
         max_nodes=tier.max_nodes,
         catalog=catalog_status(tier, view.catalogs),
-        free_capacity=round(sum(_vcpu(node, "free") for node in mine), 3),
+        free_capacity=round(sum(_vcpu(node, "free") for node in mine if not _is_abandoned(node)), 3),
         price_per_hour=_price(tier, view),
         backoff=tuple(
             BackOff(instance_type=one.instance_type, zone=one.place, until=one.until, reason=one.reason)
@@ -289,8 +307,6 @@ def _conditions(
     view: PoolView,
     silent: Silence,
     unhealthy_nodes: Silence,
-    claimed: float,
-    cap: float,
     troubles: Iterable[str],
 ) -> Iterable[Condition]:
     waits = _waits(view.waiting_jobs)
@@ -302,13 +318,18 @@ def _conditions(
         later += f"; its ranking names {gone}, which no plugin provides, so that it is ignored"
     reachable = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind in view.clouds]
     open_tiers = [tier for tier in reachable if not tier.lacks_machine]
-    later += "".join(f"; tier {tier.name} launches nothing: {NO_MACHINE}" for tier in reachable if tier.lacks_machine)
+    obstacles = {tier.name: obstacle for tier in reachable if (obstacle := _obstacle(tier, view.supply))}
+    later += "".join(f"; tier {name} launches nothing: {obstacle}" for name, obstacle in obstacles.items())
     also = later + "".join(f"; {text}" for text in troubles)
     if not view.nodes and open_tiers:
-        yield condition("Ready", True, "HasCapacity", "has no machines, and buys them when jobs need them" + also)
+        can_launch = any(tier.name not in obstacles for tier in open_tiers)
+        state = "launches instances on demand" if can_launch else "cannot launch instances"
+        yield condition("Ready", True, "HasCapacity", f"has no nodes, and {state}{also}")
     elif view.nodes:
-        nodes = counted(len(view.nodes), "node")
-        parts = [nodes, f"{claimed:g} of {cap:g} vcpu claimed", *([waits] if waits else [])]
+        nodes = [node for node in view.nodes if not _is_abandoned(node)]
+        cap, abandoned = sum(_vcpu(node, "cap") for node in nodes), len(view.nodes) - len(nodes)
+        parts = [counted(len(nodes), "node"), f"{view.claimed:g} of {cap:g} vcpu claimed", *([waits] if waits else [])]
+        parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
         yield condition("Ready", True, "HasCapacity", ", ".join(parts) + also)
     else:
         join = f"has no nodes: `rmctl node join NAME --pool {pool.name}` prints the command that adds one"
@@ -326,6 +347,11 @@ def _conditions(
         yield condition("RemediationHeld", True, "MassLoss", f"{'; '.join(held)}. Check what these nodes share")
     elif conditions.find(pool.status.conditions, "RemediationHeld") is not None:
         yield condition("RemediationHeld", False, "NodesBack", "lost and unhealthy nodes are replaced")
+
+
+def _obstacle(tier: Tier, supply: Supply) -> str:
+    """Why the tier cannot launch anything. The short wait for a new tier's catalog does not count."""
+    return "" if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
 
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
@@ -358,12 +384,12 @@ def _refused(places: Sequence[SoldOut]) -> Iterator[str]:
         if entry.code != SKIPPED:
             groups.setdefault((entry.tier, entry.code or entry.reason), []).append(entry)
     for (tier, _), group in groups.items():
-        types = sorted({entry.instance_type or "instance" for entry in group})
-        what = " or ".join(types) if len(types) <= MAX_NAMED_TYPES else f"instance of {len(types)} types"
+        types = sorted({entry.instance_type or "all types" for entry in group})
+        what = ", ".join(types) if len(types) <= MAX_NAMED_TYPES else f"{len(types)} instance types"
         names = " and ".join(dict.fromkeys(entry.place for entry in group if entry.place))
         first = min(group, key=lambda entry: entry.until)
         until = rfc3339(float(int(first.until)))
-        yield f"tier {tier} gets no {what}{names and f' in {names}'} until {until}: {first.reason}"
+        yield f"tier {tier} is avoiding {what}{names and f' in {names}'} until {until}: {first.reason}"
 
 
 def _tiers(names: Sequence[str]) -> str:

@@ -320,7 +320,7 @@ def enlarge_tier(study: Study) -> Iterator[Trial]:
 def raise_budget(study: Study) -> Iterator[Trial]:
     """Let the pool spend more."""
     for budget in study.policy.budgets if study.policy.provisioning else ():
-        text = f"the pool could spend {budget:g} an hour"
+        text = f"the pool could spend {budget:g} per hour"
         yield study.trial(text, _edit_pool(study), policy=study.policy.with_budget(budget))
 
 

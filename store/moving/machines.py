@@ -68,7 +68,7 @@ def order(tx: Tx, machine: NewMachine) -> None:
     if machine.most is not None and tx.execute(_in_tier, where).scalar_one() >= machine.most:
         raise InsufficientCapacity(machine.node, f"tier {machine.tier} has all of its {machine.most} machines")
     if machine.spend is not None and spent(tx, machine.pool) + (machine.price or 0.0) > machine.spend + ROUNDING:
-        raise InsufficientCapacity(machine.node, f"pool {machine.pool} may spend {machine.spend:g} an hour")
+        raise InsufficientCapacity(machine.node, f"pool {machine.pool} may spend {machine.spend:g} per hour")
     _create(tx, machine)
 
 

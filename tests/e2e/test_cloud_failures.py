@@ -63,7 +63,7 @@ def test_why_quotes_the_provider_and_advises_no_join_when_every_tier_is_sold_out
     stage.run(5)
     for ref, step in ((JOB, "rmctl describe pool/local"), (POOL, "rmctl why job/b/primary/web")):
         reasons = stage.why(ref)
-        ((types, zone, _, quote),) = dict(reasons.sections)["Refused by the cloud"]
+        ((types, zone, _, quote),) = dict(reasons.sections)["Avoided after failed launches"]
         assert (set(types.split(", ")), zone, reasons.steps) == (set(stage.types[:2]), stage.zones[0], (step,))
         assert NO_CAPACITY[stage.kind] in quote
         assert "a new" not in str(dict(reasons.sections).get("Planned just now"))

@@ -47,7 +47,7 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
     manifests = f"{POOL}---\n{BUNDLE % ('web', 1, 8192)}"
     planned = fleet.rmctl("plan", "-f", "-", stdin=manifests)
     assert planned.code == 0, planned
-    assert f"instance types, starting with m6i.large (0.096 an hour), and image {AMI}" in planned.out
+    assert f"instance types, starting with m6i.large (0.096 per hour), and image {AMI}" in planned.out
     assert "a new m6i.xlarge in tier on-demand" in planned.out
 
     assert fleet.rmctl("apply", "-f", "-", stdin=manifests).code == 0
@@ -67,7 +67,7 @@ def test_the_cheapest_fitting_type_is_launched_with_the_pinned_image(discovering
         f"Image +{AMI}",
         "Problem +pricing:GetProducts: AccessDeniedException: .*; using the last known prices",
         r'Problem +"m99\.\*" matches no instance type of aws in eu-central-1',
-        r"m6i\.large +2 vcpu +7577 MiB estimated +0\.096 an hour",
+        r"m6i\.large +2 vcpu +7577 MiB estimated +0\.096 per hour",
     ):
         assert re.search(line, described), described
     assert fleet.rmctl("apply", "-f", "-", stdin=SPARES % "m6i.large").code == 0

@@ -51,9 +51,9 @@ spec:
 PLANNED = """\
   job/web/primary/app  → new machine 1  a new m5.large in tier spot
   job/web/primary/log  → new machine 1  a new m5.large in tier spot
-machines that would be bought
-  1  m5.large  spot  aws in eu-central-1a  tier spot  0.1 an hour each
-pool/cloud would spend 0.1 an hour; now 0 an hour
+instances that would be launched
+  1  m5.large  spot  aws in eu-central-1a  tier spot  0.1 per hour each
+pool/cloud would spend 0.1 per hour; now 0 per hour
 """.splitlines()
 
 
@@ -231,7 +231,7 @@ def test_a_pool_tells_everywhere_that_its_cloud_refuses_the_server_until_it_does
     assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
     waited = fleet.rmctl("wait", "pool/cloud", "--for=condition=ProviderDegraded", "--timeout", "60s")
     assert waited.code == 0, waited.err
-    words = "aws refuses the credentials of the server: AuthFailure: simulated: CREDENTIALS"
+    words = "aws is refusing the server's credentials: AuthFailure: simulated: CREDENTIALS"
     for command in ("get", "describe", "why"):
         assert words in " ".join(fleet.rmctl(command, "pool/cloud").out.split()), command
     labels = 'condition="ProviderDegraded",kind="pool",reason="BadCredentials",status="True"'

@@ -87,9 +87,9 @@ def test_a_plan_tells_the_machines_of_a_spare_pool_their_price_and_why_some_are_
         [
             "spare-pool/cloud would be created",
             f"  spare-pool/cloud would lack spares: {full}",
-            "machines that would be bought",
-            "  2  m5.large  on-demand  aws in eu-central-1  tier spot  0.1 an hour each",
-            "pool/cloud would spend 0.2 an hour; now 0 an hour",
+            "instances that would be launched",
+            "  2  m5.large  on-demand  aws in eu-central-1  tier spot  0.1 per hour each",
+            "pool/cloud would spend 0.2 per hour; now 0 per hour",
         ],
     ), planned.err
 

@@ -1,17 +1,19 @@
-"""The evidence that `why` has about machines of clouds: the one that a job waits for, and those that a pool buys."""
+"""What `why` says about cloud instances: the one that a job is waiting for, and those that a pool launches."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from rmctl.api.http.summary import counted
 from rmctl.controllers.instance_description import description_of
 from rmctl.controllers.machine_effects import CONSOLE_EVENT
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import BackOff, Pool, Tier
+from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_price
+from rmctl.resources.records.backoff_groups import group_backoffs
 from rmctl.resources.records.machine import BOOT_TIMEOUT
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, nodes, resources
@@ -21,12 +23,13 @@ from rmctl.store.moving import machines
 Row = tuple[str, ...]
 LAUNCH = "RunMachine"
 MAX_BACKOFF_ROWS = 12
-MAX_NAMED_TYPES = 3
 
 
 def awaited(tx: Tx, job: Resource[Any, Any]) -> Node | None:
-    """The node of the job, if it waits for the machine of that node."""
-    node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
+    """The node whose instance the job is waiting for: its own, or the target of its move or update."""
+    move = job.status.move
+    name = (move.target_node if move is not None and not move.over else None) or job.status.node
+    node = resources.find(tx, Ref("node", name)) if name else None
     return node if isinstance(node, Node) and is_awaited(tx, node) else None
 
 
@@ -64,7 +67,7 @@ def deadlines(tx: Tx, node: Node) -> tuple[str, ...]:
         return ("the launch is not sent again; if an instance appears anyway, it is terminated",)
     late_at = known.ordered_at + tier.provision_timeout_seconds
     ends_at = known.ordered_at + tier.startup_grace_seconds
-    moves = f"in {format_duration(int(late_at - tx.now))} its jobs get other places" if late_at > tx.now else ""
+    moves = f"in {format_duration(int(late_at - tx.now))} its jobs are rescheduled" if late_at > tx.now else ""
     ends = f"in {format_duration(int(ends_at - tx.now))} it is terminated" if ends_at > tx.now else "it is terminated"
     return tuple(filter(None, (moves, ends)))
 
@@ -93,16 +96,28 @@ def tiers(pool: Pool) -> tuple[Row, ...]:
     return tuple(rows)
 
 
+def catalogs(pool: Pool, now: float) -> tuple[Row, ...]:
+    """The number of instance types, the image and the age of each tier's catalog."""
+    rows = []
+    for tier in pool.status.tiers:
+        if (catalog := tier.catalog) is not None:
+            at = catalog.refreshed_at
+            age = "never refreshed completely" if at is None else f"refreshed {format_duration(int(now - at))} ago"
+            types = counted(catalog.type_count, "instance type", "instance types")
+            image = f"image {catalog.image}" if catalog.image else ""
+            rows.append((tier.name, types, image, "refreshing" if catalog.pending else age))
+    return tuple(rows)
+
+
 def refused(pool: Pool) -> tuple[Row, ...]:
     """The back-offs, grouped by tier, place and reason: types, place, until when, and why."""
-    groups: dict[tuple[str, str, str], list[BackOff]] = {}
-    for tier in pool.status.tiers:
-        for entry in tier.backoff:
-            groups.setdefault((tier.name, entry.zone, entry.reason), []).append(entry)
     rows: list[Row] = []
-    for (name, place, reason), group in groups.items():
-        until = rfc3339(float(int(min(entry.until for entry in group))))
-        rows.append((_types(name, group), place, f"until {until}", reason))
+    for tier in pool.status.tiers:
+        entries = (
+            (entry.instance_type or f"tier {tier.name}", entry.zone, rfc3339(float(int(entry.until))), entry.reason)
+            for entry in tier.backoff
+        )
+        rows += [(types, place, f"until {until}", reason) for types, place, until, reason in group_backoffs(entries)]
     more = [(f"and {len(rows) - MAX_BACKOFF_ROWS} more",)] if len(rows) > MAX_BACKOFF_ROWS else []
     return (*rows[:MAX_BACKOFF_ROWS], *more)
 
@@ -124,12 +139,6 @@ def console(tx: Tx, pool_name: str, node: Node | None = None) -> tuple[str, tupl
     if capture is None:
         return "", ()
     return f"Console of {capture['node']}, whose agent did not connect", tuple(f"| {text}" for text in capture["lines"])
-
-
-def _types(tier: str, entries: list[BackOff]) -> str:
-    names = [entry.instance_type or f"tier {tier}" for entry in entries]
-    more = f" and {len(names) - MAX_NAMED_TYPES} more" if len(names) > MAX_NAMED_TYPES else ""
-    return ", ".join(names[:MAX_NAMED_TYPES]) + more
 
 
 def _tier(tx: Tx, node: Node) -> Tier | None:

@@ -90,10 +90,28 @@ def _note(phase: PhaseTimes, view: MoveView) -> str:
     return view.reason if view.over else f"now{': ' if view.reason else ''}{view.reason}"
 
 
-def at_deadline(view: MoveView, now: float) -> tuple[str, ...]:
-    """The consequence if the present phase does not end in time."""
+def eviction_at(tx: Tx, node: str) -> float | None:
+    """When a forced drain evicts the jobs that are still on the node."""
+    drain = resources.find(tx, Ref("drain", node)) if node else None
+    return drain.status.ends_at if isinstance(drain, Drain) and drain.runs and drain.status.force else None
+
+
+def lacks_target(job: Job) -> bool:
+    """Whether a move or an update of the job is still looking for a node."""
+    move, deferred = job.status.move, job.status.deferred
+    if move is not None and not move.over:
+        return move.phase == "placing" or (move.phase == "preparing" and move.target_node is None)
+    return deferred is not None and deferred.reason == "NoFit"
+
+
+def at_deadline(view: MoveView, now: float, evicted_at: float | None = None) -> tuple[str, ...]:
+    """What happens at the first deadline: the current phase's, or the eviction from the source node."""
     if view.over:
         return ()
+    is_first = evicted_at is not None and (view.phase.deadline is None or evicted_at <= view.phase.deadline)
+    if evicted_at is not None and is_first and not is_past_return(view.strategy, view.phase.name):
+        left = format_duration(evicted_at - now)
+        return (f"in {left} the forced drain of {view.source} evicts the job, which is down until it starts elsewhere",)
     if view.phase.deadline is None:
         return ("the move waits for as long as it takes, and the job runs meanwhile",)
     left = format_duration(view.phase.deadline - now)
@@ -197,9 +215,14 @@ def migration_steps(migration: Migration) -> tuple[str, ...]:
     return (watch, f"rmctl migration abort {migration.name} --reason TEXT")
 
 
-def drain_steps(drain: Drain) -> tuple[str, ...]:
-    """For a drain that cannot go on: both ways out."""
+def drain_steps(tx: Tx, drain: Drain) -> tuple[str, ...]:
+    """For a drain that cannot go on: both ways out. A node that is gone or being terminated cannot be uncordoned."""
     node, status = drain.spec.node, drain.status
+    stored = resources.find(tx, Ref("node", node))
+    if stored is None:
+        return ("rmctl get nodes",)
+    if stored.status.terminate is not None:
+        return (f"rmctl why {stored.ref}",)
     if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
         first = f"rmctl drain {node} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
         return (first, f"rmctl uncordon {node}")

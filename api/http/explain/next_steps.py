@@ -86,6 +86,8 @@ def _enlarge(tx: Tx, name: str) -> str:
 def of_node(node: Stored) -> tuple[str, ...]:
     if node.status.phase in OUT_OF_REACH and not node.status.given_up:
         return (given_up(node.name),)
+    if node.status.terminate is not None:
+        return (f"rmctl get {node.ref} -w",)
     draining = any(block.reason == DRAINING for block in node.status.no_schedule)
     if draining and node.status.jobs:
         return (f"rmctl get drain/{node.name} -w",)

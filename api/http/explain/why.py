@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, summary
-from rmctl.api.http.explain import history, machines, moves, next_steps, permits, releasing, visibility
+from rmctl.api.http.explain import history, machines, moves, next_steps, permits, releasing, termination, visibility
 from rmctl.api.http.large_applies import turn_notice
 from rmctl.api.http.resources.endpoints import ROOT, ref_of
 from rmctl.api.http.resources.logs import select_tail
@@ -50,6 +50,7 @@ EVENTS = 5
 LAST_RUNS = 5
 MOST_NODES = 20
 """Jobs of a node service that are listed."""
+BACKOFFS = "Avoided after failed launches"
 UNITS = {"memory": " MiB"}
 
 
@@ -83,6 +84,8 @@ def why(tx: Tx, resource: Stored, explanation: Explanation | None, known: Findin
         steps = steps if machines.refused_for(tx, resource) else (explanation.command,)
     waiting = _waiting(explanation, helps=not next_steps.has_no_program(resource)) if explanation is not None else ()
     line = summary.sentence(to_wire(resource), now=tx.now)
+    if isinstance(resource, Node):
+        line = termination.failure(tx, resource) or line
     news = "" if explanation is None or explanation.sentence.rstrip(".") in line else explanation.sentence
     planned = [Section("Planned just now", (news,))] if news else []
     sections = [
@@ -116,13 +119,7 @@ def _job(tx: Tx, job: Job) -> tuple[list[Section], tuple[str, ...]]:
     leaving = [Section("Has to leave its node because of", moves.has_to_leave(tx, job))]
     sections = leaving if migration is None else _move(tx, migration)
     sections += [Section("Deferred", permits.deferral_rows(job)), Section("Permits", permits.around(tx, job))]
-    awaited = machines.awaited(tx, job)
-    if awaited is not None:
-        sections += _machine(tx, awaited)
-    elif next_steps.has_no_place(job):
-        sections += [Section(*machines.console(tx, job.spec.pool))]
-    if awaited is not None or next_steps.has_no_place(job):
-        sections += [Section("Refused by the cloud", machines.refused_for(tx, job))]
+    sections += _launch(tx, job)
     if job.status.schedule is not None:
         sections += [Section("Last runs", tuple(map(_run, job.status.schedule.runs[:LAST_RUNS])))]
     if exited:
@@ -137,10 +134,22 @@ def _job(tx: Tx, job: Job) -> tuple[list[Section], tuple[str, ...]]:
     return sections, permits.next_steps(tx, job) or steps
 
 
+def _launch(tx: Tx, job: Job) -> list[Section]:
+    """The instance that the job, its move or its update is waiting for, and the launches that have failed."""
+    awaited = machines.awaited(tx, job)
+    if awaited is not None:
+        sections = _machine(tx, awaited)
+    elif next_steps.has_no_place(job) or moves.lacks_target(job):
+        sections = [Section(*machines.console(tx, job.spec.pool))]
+    else:
+        return []
+    return [*sections, Section(BACKOFFS, machines.refused_for(tx, job))]
+
+
 def _machine(tx: Tx, node: Node) -> list[Section]:
     return [
         Section("Machine", machines.steps(tx, node)),
-        Section("If it does not come", machines.deadlines(tx, node)),
+        Section("If it does not join", machines.deadlines(tx, node)),
         Section(*machines.console(tx, node.spec.pool, node)),
     ]
 
@@ -153,7 +162,9 @@ def _move(tx: Tx, migration: Migration) -> list[Section]:
     return [
         because,
         Section("Phases of the move", moves.phase_rows(view, tx.now)),
-        Section("If this phase does not end in time", moves.at_deadline(view, tx.now)),
+        Section(
+            "If this phase does not end in time", moves.at_deadline(view, tx.now, moves.eviction_at(tx, view.source))
+        ),
     ]
 
 
@@ -166,11 +177,12 @@ def _migration(tx: Tx, migration: Migration) -> tuple[list[Section], tuple[str, 
     output = (
         [] if ended is None else [Section("New instance", (exit_cells(ended),)), _last_output(tx, job, ended.attempt)]
     )
-    return [Section("Job", (_child(job),)), *_move(tx, migration), *output], steps
+    launch = [] if migration.status.over else _launch(tx, job)
+    return [Section("Job", (_child(job),)), *_move(tx, migration), *launch, *output], steps
 
 
-def _drain(_tx: Tx, drain: Drain) -> tuple[list[Section], tuple[str, ...]]:
-    return [Section("Jobs", moves.drained_jobs(drain))], moves.drain_steps(drain)
+def _drain(tx: Tx, drain: Drain) -> tuple[list[Section], tuple[str, ...]]:
+    return [Section("Jobs", moves.drained_jobs(drain))], moves.drain_steps(tx, drain)
 
 
 def _interruption(tx: Tx, interruption: Interruption) -> tuple[list[Section], tuple[str, ...]]:
@@ -219,6 +231,7 @@ def _node(tx: Tx, node: Node) -> tuple[list[Section], tuple[str, ...]]:
     silence = format_duration(int(tx.now - facts.last_heartbeat)) if facts else ""
     agent = f"last heartbeat {silence} ago" if facts else "no agent has connected"
     sections = [
+        Section("To stop paying for it", termination.advice(tx, node)),
         *(_machine(tx, node) if machines.is_awaited(tx, node) else ()),
         Section("Agent", (agent,)),
         Section("If no job comes", releasing.kept_for_volumes(tx, node) or machines.idle_end(tx, node)),
@@ -241,15 +254,16 @@ def explain_node(tx: Tx, node: Node, preview: DrainPlanner) -> Findings:
 def _pool(tx: Tx, pool: Pool) -> tuple[list[Section], tuple[str, ...]]:
     members = [node for node in resources.list_all(tx, "node") if node.spec.pool == pool.name]
     jobs = resources.pending_jobs(tx, pool.name)
-    sections, steps = explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)))
+    sections, steps = explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)), tx.now)
     return [*sections, Section(*machines.console(tx, pool.name))], steps
 
 
-def explain_pool(pool: Pool, members: tuple[Row, ...], jobs: tuple[Row, ...]) -> Findings:
+def explain_pool(pool: Pool, members: tuple[Row, ...], jobs: tuple[Row, ...], now: float) -> Findings:
     """Each row of its nodes and waiting jobs has the name, and status, reason and message of Ready."""
     sections = [
         Section("Tiers", machines.tiers(pool)),
-        Section("Refused by the cloud", machines.refused(pool)),
+        Section("Catalogs", machines.catalogs(pool, now)),
+        Section(BACKOFFS, machines.refused(pool)),
         Section("Nodes", members),
         Section("Jobs that wait", jobs),
     ]

@@ -106,7 +106,7 @@ def _sentence(total: Sum, unpriced: int) -> str:
     if not total.machines:
         return "No cloud machine runs."
     machines = counted(total.machines, "cloud machine costs", "cloud machines cost")
-    return f"{machines} {'at least ' if unpriced else ''}{total.per_hour:,.2f} an hour."
+    return f"{machines} {'at least ' if unpriced else ''}{total.per_hour:,.2f} per hour."
 
 
 def _limits(tx: Tx, charges: Charges) -> tuple[Limit, ...]:

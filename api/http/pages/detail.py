@@ -153,7 +153,9 @@ def detail(
     document, project, pause = show(tx, resource), resource.project, pause_notice(tx)
     name = shown(resource.ref.kind, resource.key)
     tiers = fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
-    reasons = why(tx, resource, explanation, _explain_pool(lines, resource) if isinstance(resource, Pool) else None)
+    reasons = why(
+        tx, resource, explanation, _explain_pool(lines, resource, tx.now) if isinstance(resource, Pool) else None
+    )
     if lines.limited_to is not None:
         reasons = reasons.for_limited_caller()
     owned = sorted(resources.children(tx, resource.uid), key=lambda child: (child.ref.kind, child.name))
@@ -192,7 +194,7 @@ def detail(
     )
 
 
-def _explain_pool(lines: Lines, pool: Pool) -> Findings:
+def _explain_pool(lines: Lines, pool: Pool, now: float) -> Findings:
     """From the index, since `why` would read every node and job. Nodes that are not ready come first."""
 
     def rows(found: Iterable[Line]) -> tuple[tuple[str, ...], ...]:
@@ -200,9 +202,8 @@ def _explain_pool(lines: Lines, pool: Pool) -> Findings:
         ordered = sorted(inside, key=lambda line: (line.ready == "True", line.project, line.stored_name))
         return tuple((f"{line.kind}/{line.name}", line.ready, line.reason, shortened(line.message)) for line in ordered)
 
-    return explain_pool(
-        pool, rows(lines.of("node")), rows(job for job in lines.odd.values() if job.kind == "job" and job.pending)
-    )
+    pending = rows(job for job in lines.odd.values() if job.kind == "job" and job.pending)
+    return explain_pool(pool, rows(lines.of("node")), pending, now)
 
 
 def _trends(tx: Tx, pool: str) -> tuple[Trend, ...]:

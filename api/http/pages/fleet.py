@@ -162,7 +162,7 @@ def _tier(name: str, nodes: Sequence[Line], view: View) -> TierRoom:
         f"{format_vcpu(claimed)} of {format_vcpu(capacity)} vCPU claimed",
         _largest(usual, view),
         _devices(nodes, view),
-        f"{sum(known):,.2f} an hour" if known else "",
+        f"{sum(known):,.2f} per hour" if known else "",
         tuple(_square(node, view) for node in nodes) if view.has_squares else (),
         () if view.has_squares else tuple(fills[fill] for fill in range(STEPS + 1)),
     )

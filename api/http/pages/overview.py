@@ -162,7 +162,7 @@ def _figures(lines: Lines, pools: Rooms, prices: Mapping[str, float | None]) -> 
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
         machines = counted(len(prices), "machine", "machines")
-        found.append(Figure("Cost", f"{spent:,.2f}", f"an hour, {machines}", f"{HOME}/cost"))
+        found.append(Figure("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
     return tuple(found)
 
 

@@ -41,9 +41,9 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
     node = resources.get(tx, Ref("node", name))
     assert isinstance(node, Node)
     if node.status.terminate is not None:
-        raise conflict(
-            node.ref, f"its machine is terminated since {rfc3339(float(int(node.status.terminate.issued_at)))}"
-        )
+        at = rfc3339(float(int(node.status.terminate.issued_at)))
+        requested = f"the termination of its instance was requested at {at}"
+        raise conflict(node.ref, f"{requested}, and cannot be cancelled: `rmctl why {node.ref}` shows its progress")
     found = resources.find(tx, Ref("drain", name))
     drain = found if isinstance(found, Drain) else None
     closed = any(row.reason in (ledger.DRAINING, "cordoned") for row in ledger.block_rows(tx, name))

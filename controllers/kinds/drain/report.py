@@ -112,7 +112,9 @@ def named(names: Sequence[str]) -> str:
 def _way_out(drain: Drain, status: DrainStatus) -> str:
     node = drain.spec.node
     again = f"`rmctl drain {node}` tries again"
-    if status.phase == "failed" or not status.force_helps:
+    if status.phase == "failed":
+        return f"{again}, `rmctl why node/{node}` shows what would help"
+    if not status.force_helps:
         return f"{again}, `rmctl uncordon {node}` opens the node"
     return f"{again}, with `--force --reason TEXT` it ends the jobs that stay; `rmctl uncordon {node}` opens the node"
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.instance_description import place_of
 from rmctl.controllers.kinds.node.machine import shape_of
-from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS
+from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.supply import Supply
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import Node
@@ -66,7 +66,7 @@ RULES: Mapping[str, Rule] = {
     "SUBNET_FULL": Rule(Scope.SUBNET, 180.0),
     "QUOTA": Rule(Scope.QUOTA, 600.0),
     "CREDENTIALS": Rule(Scope.TIER, CREDENTIALS_SECONDS),
-    UNREACHABLE: Rule(Scope.TIER, 180.0),
+    UNREACHABLE: Rule(Scope.TIER, UNREACHABLE_BACKOFF_SECONDS),
     THROTTLED: Rule(Scope.TIER, 180.0),
     BOOT_TIMEOUT: Rule(Scope.PLACE, 300.0),
 }

@@ -408,7 +408,7 @@ def _status_events(node: Node, status: NodeStatus) -> Iterator[Event]:
         yield Event("DevicesUnhealthy" if failed else "DevicesHealthy", now.message, "Warning" if failed else "Normal")
     terminate = status.terminate
     if terminate is not None and previous.terminate is None and termination.is_own_decision(node, terminate):
-        yield Event("NodeTerminated", terminate.reason)
+        yield Event("NodeTerminated", f"termination requested: {terminate.reason}")
     if status.released and not previous.released:
         yield Event("NodeReleased", "is empty and kept: it registered itself")
 

@@ -128,7 +128,7 @@ def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatu
     if effect.state == "rejected":
         return Launch("terminated", status, failed)
     if effect.state != "applied" and status.problem:
-        ready = _not_ready("ProvisionFailed", f"{status.problem}. If an instance appears anyway, it is terminated")
+        ready = _not_ready("ProvisionFailed", f"its launch was abandoned: {status.problem}")
         return Launch("prospective", status, ready, cancel=() if effect.cancelled else (effect.key,))
     if effect.state != "applied":
         error = f": {effect.error}" if effect.error else ""

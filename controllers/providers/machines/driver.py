@@ -145,7 +145,8 @@ class MachineDriver:
         try:
             found = self._find_launched(effect, calls) if effect.kind == RUN else self._find_ended(effect)
         except CallFailed as failed:
-            return Unknown(f"it is not known whether this has happened: {failed}", failed.meaning)
+            call = "launch" if effect.kind == RUN else "termination"
+            return Unknown(f"cannot check whether the {call} succeeded: {failed}", failed.meaning)
         if found is not None:
             self._forget(effect)
             return Applied(found)

@@ -132,7 +132,7 @@ def test_forty_types_are_explained_in_one_clause() -> None:
     closest = "none of its 40 instance types fits, and of the closest, an empty x.47 has 47 vcpu free, 100 needed"
     assert launched(tier, requiredCapacity=100) == closest
     assert launched(tier, budget=0.5, requiredCapacity=10) == (
-        "all 38 instance types that fit are unavailable, and for the first, x.10 costs 1 an hour, "
+        "all 38 instance types that fit are unavailable, and for the first, x.10 costs 1 per hour, "
         "and the pool spends 0 of at most 0.5"
     )
     assert "of the closest, an empty g.large " in launched(a_tier("x.*", "g.*"), devices=[{"class": "gpu", "count": 2}])

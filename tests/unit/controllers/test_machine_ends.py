@@ -160,7 +160,7 @@ def test_each_machine_that_is_terminated_has_one_event_as_soon_as_that_is_ordere
     first = decide(node, **seen)
     assert ended(first) == ["eu/i-1"]
     (event,) = (event for event in first.events if event.type == "NodeTerminated")
-    assert reason is None or event.message == reason
+    assert reason is None or event.message == f"termination requested: {reason}"
     again = decide(replace(node, status=status_of(first)), **seen)
     assert (ended(again), again.events) == (["eu/i-1"], ())
 

@@ -103,7 +103,7 @@ def test_a_job_whose_machine_would_exceed_the_budget_says_so_and_buys_a_cheaper_
     assert not on.machines
     why = (
         "the pool has no nodes; tier spot starts no machine: "
-        "m5.large costs 0.1 an hour, and the pool spends 0.2 of at most 0.25"
+        "m5.large costs 0.1 per hour, and the pool spends 0.2 of at most 0.25"
     )
     assert on.said("Unschedulable") == ("True", "SpendCeiling", why)
     small = {**SHAPE, "instanceType": "t3.small", "pricePerHour": 0.05}
@@ -199,7 +199,7 @@ def test_a_tier_that_is_full_or_sold_out_says_so():
     on = elastic(zones=["a"])
     on.sold_out.append(SoldOut("local", "spot", "m5.large", "a", 1_000_180.0, "InsufficientInstanceCapacity"))
     on.run()
-    gone = "aws gives no m5.large until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
+    gone = "m5.large is being avoided until 1970-01-12T13:49:40Z: InsufficientInstanceCapacity"
     assert on.said("Unschedulable")[2] == f"the pool has no nodes; tier spot starts no machine: {gone}"
 
 

@@ -350,7 +350,7 @@ def test_a_machine_that_was_taken_for_one_job_goes_with_it_once() -> None:
         ("TerminateMachine", "aws", "node-a")
     ]
     assert [(event.type, event.message) for event in decision.events] == [
-        ("NodeTerminated", "singleUse: ch/primary/web has left")
+        ("NodeTerminated", "termination requested: singleUse: ch/primary/web has left")
     ]
     assert decision.blocks == (Block("node-a", "terminating"),)
     assert on.said("Schedulable") == ("False", "Terminating", "its machine is being terminated")

@@ -129,11 +129,11 @@ def test_places_that_refuse_a_type_for_one_reason_are_named_together() -> None:
     pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
     refused = [SoldOut("local", "spot", "m5.xlarge", zone, NOW + 60, "no capacity") for zone in ("a", "b")]
     found, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}), sold_out=refused)
-    told = "1 job waits; tier spot gets no m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
+    told = "1 job waits; tier spot is avoiding m5.xlarge in a and b until 1970-01-12T13:47:40Z: no capacity"
     assert said(found, "CapacityShort") == ("True", "NoFit", told)
 
 
-RECOVERED = ("False", "Recovered", "no cloud refuses or delays the orders of this pool")
+RECOVERED = ("False", "Recovered", "no provider is refusing or delaying this pool's calls")
 
 
 def closed(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[SoldOut]:
@@ -143,8 +143,8 @@ def closed(code: str, *zones: str, instance_type: str = "m5.xlarge") -> list[Sol
 @pytest.mark.parametrize(
     ("refused", "reason", "words"),
     [
-        (closed("CREDENTIALS", "a"), "BadCredentials", "aws refuses the credentials of the server: its answer"),
-        (closed("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has no machines: tier spot: its answer"),
+        (closed("CREDENTIALS", "a"), "BadCredentials", "aws is refusing the server's credentials: its answer"),
+        (closed("NO_CAPACITY", "a", "b"), "OutOfStock", "aws has insufficient capacity: tier spot: its answer"),
         (closed("QUOTA", "a") + closed("NO_CAPACITY", "b"), "OutOfStock", None),
         (closed("NO_CAPACITY", "a"), None, None),  # the other zone may have some
         (closed("INVALID", "a", "b"), None, None),  # the fault is in the pool
@@ -172,7 +172,7 @@ def test_refused_credentials_count_until_an_order_succeeds_or_none_was_tried_for
     spec = PoolSpec.model_validate(a_pool(tiers=[CLOUD]))
     refused = SoldOut("local", "spot", "m5.xlarge", "a", NOW + 300, "its answer", "CREDENTIALS")
     pool, _ = decide(Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus()), sold_out=[refused])
-    degraded = ("True", "BadCredentials", "aws refuses the credentials of the server: its answer")
+    degraded = ("True", "BadCredentials", "aws is refusing the server's credentials: its answer")
     pool, decision = decide(pool, now=NOW + 300)
     assert (said(pool, "ProviderDegraded"), decision.requeue_after) == (degraded, 3300)
 
@@ -196,7 +196,7 @@ def test_the_gravest_trouble_of_any_machine_is_the_reason_and_all_are_told() -> 
             a_node("b", machine=MachineStatus(ordered_at=NOW, trouble=Trouble(reason="Unreachable", message="down"))),
         ]
     )
-    words = "agent cannot be reached, or does not answer: down; agent limits the calls of the server: slow"
+    words = "agent is not responding: down; agent is throttling the server's calls: slow"
     assert said(found, "ProviderDegraded") == ("True", "Unreachable", words)
 
 

@@ -143,7 +143,7 @@ def test_a_plan_counts_shared_machines_once_and_stops_at_the_budget(store: Store
     ("limits", "bought", "obstacle"),
     [
         ({}, 12, ""),
-        ({"spendPerHour": 0.2}, 2, "m5.large costs 0.1 an hour, and the pool spends 0.2 of at most 0.2"),
+        ({"spendPerHour": 0.2}, 2, "m5.large costs 0.1 per hour, and the pool spends 0.2 of at most 0.2"),
     ],
 )
 def test_a_plan_of_a_spare_pool_names_its_machines_and_their_price(store: Store, limits, bought, obstacle) -> None:

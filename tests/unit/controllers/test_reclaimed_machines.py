@@ -99,7 +99,7 @@ def test_a_pool_counts_the_reclaims_of_the_last_hour() -> None:
     assert (run(NOW, a_lost_node("other", NOW)), churn()) == (None, None)
     assert run(NOW, a_lost_node("a", NOW, labels=TAKEN)) == 3600
     assert run(NOW + 60, a_lost_node("b", NOW + 60, labels=TAKEN)) == 3540
-    assert churn() == ("True", "2 machines taken away by the provider within an hour: a, b")
+    assert churn() == ("True", "2 instances reclaimed by the provider within an hour: a, b")
     assert run(NOW + 3600) == 60
     assert run(NOW + 3660) is None
-    assert churn() == ("False", "no machine was taken away by the provider within the last hour")
+    assert churn() == ("False", "no instance was reclaimed by the provider within the last hour")

@@ -178,7 +178,7 @@ def test_a_place_that_is_sold_out_is_asked_again_once_it_may_have_one():
     on = SpareStage(sold_out=[SoldOut("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
     decision = on.run()
     assert (decision.machines, decision.requeue_after) == ((), 20)
-    words = "aws gives no m5.large until 1970-01-12T13:47:00Z: no capacity"
+    words = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"
     assert on.said() == ("False", "BackingOff", f"has 0 of 2 spares; {words}")
     assert on.said("Stalled") is None
 
@@ -205,7 +205,7 @@ LIMITS = {
         {"limits": {"spendPerHour": 0.15}},
         "SpendCeiling",
         (
-            "m5.large costs 0.1 an hour, and the pool spends 0.1 of at most 0.15: raise its spendPerHour, "
+            "m5.large costs 0.1 per hour, and the pool spends 0.1 of at most 0.15: raise its spendPerHour, "
             "or lower targetCount"
         ),
     ),

@@ -26,7 +26,7 @@ MIDNIGHT = 1000 * DAY_SECONDS
 
 
 class Books:
-    """A pool with a machine of 8 vCPU that was ordered at midnight, and costs 4 an hour."""
+    """A pool with a machine of 8 vCPU that was ordered at midnight, and costs 4 per hour."""
 
     def __init__(self, store: Store, clock: Clocked) -> None:
         self.store, self._clock = store, clock

@@ -71,7 +71,7 @@ def test_a_node_leads_to_its_jobs_in_other_projects(scene):
 
 def test_cost_is_summed_by_tier_project_and_day(scene):
     cost = data(scene, "/cost")
-    assert cost["sentence"] == "5 cloud machines cost 12.25 an hour."
+    assert cost["sentence"] == "5 cloud machines cost 12.25 per hour."
     assert cost["limits"] == [{"pool": "cloud", "per_hour": 12.25, "limit": 20, "percent": 61}]
     sums = [(one["name"], one["machines"], one["per_hour"]) for one in cost["tiers"] + cost["projects"]]
     assert sums == [("cloud/spot", 5, 12.25), ("blue", 1, 2.45), ("", 4, 9.8)]

@@ -71,10 +71,10 @@ def set_machine(store: Store, **fields: object) -> None:
 
 def test_a_job_tells_how_far_its_machine_is_and_what_follows_if_it_does_not_come(store: Store) -> None:
     set_machine(store)
-    ordered = ("node/spot-1", "ordered", "1m40s ago", "m5.large of aws in eu-1a, 0.04 an hour")
-    assert sections(store, JOB, "Machine", "If it does not come") == [
+    ordered = ("node/spot-1", "ordered", "1m40s ago", "m5.large of aws in eu-1a, 0.04 per hour")
+    assert sections(store, JOB, "Machine", "If it does not join") == [
         Section("Machine", (ordered, ("", "launched", "not yet", ""))),
-        Section("If it does not come", ("in 8m20s its jobs get other places", "in 13m20s it is terminated")),
+        Section("If it does not join", ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated")),
     ]
     set_machine(store, booting_since=Clocked().time - 90)
     (machine,) = sections(store, JOB, "Machine")
@@ -97,10 +97,10 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
     store.write(write)
     with store.read() as tx:
         page = detail(tx, Index().read(tx), resources.get(tx, POOL), None)
-    assert {"Tiers", "Refused by the cloud"} <= {section.title for section in page.sections}
-    assert sections(store, POOL, "Tiers", "Refused by the cloud") == [
-        Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 an hour"),)),
-        Section("Refused by the cloud", (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),)),
+    assert {"Tiers", "Avoided after failed launches"} <= {section.title for section in page.sections}
+    assert sections(store, POOL, "Tiers", "Avoided after failed launches") == [
+        Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),
+        Section("Avoided after failed launches", (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),)),
     ]
 
 

@@ -1,0 +1,161 @@
+"""What `why`, `get`, `describe` and the web pages say while instances are launched, refused and terminated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.pages.detail import detail
+from rmctl.api.http.pages.index import Index
+from rmctl.api.http.summary import summarize
+from rmctl.cli.views import moves
+from rmctl.cli.views.details import details
+from rmctl.cli.views.prices import purchase_lines
+from rmctl.cli.views.wire import World
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.catalog_status import CatalogStatus
+from rmctl.resources.kinds.pool import TierStatus
+from rmctl.resources.wire import to_wire
+from rmctl.store.moving import drains, interruptions
+from tests.support.builders import a_bundle, a_job_entry, a_pool
+from tests.support.cloud_sites import ec2_error
+from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.elastic_fleet import BOOT_SECONDS, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
+
+POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
+LARGE = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}
+BACKOFFS = "Avoided after failed launches"
+
+
+@pytest.fixture(scope="module")
+def clouds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clouds]:
+    with clouds_in(tmp_path_factory.mktemp("clouds")) as made:
+        yield made
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with elastic_fleet(tmp_path, clouds) as made:
+        yield made
+
+
+def submit(fleet: ElasticFleet, **tier: Any) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier(**tier)]))
+    fleet.apply(BUNDLE, a_bundle(a_job_entry()))
+
+
+def start(fleet: ElasticFleet, **tier: Any) -> str:
+    """Returns the job's node, once the job is running."""
+    submit(fleet, **tier)
+    fleet.wait(fleet.is_running, BOOT_SECONDS + 2)
+    return fleet.get(JOB).status.node
+
+
+def sections(fleet: ElasticFleet, name: str) -> dict[str, Any]:
+    return dict(fleet.why(name).sections)
+
+
+def test_a_refused_termination_is_quoted_and_uncordon_is_never_suggested(fleet: ElasticFleet) -> None:
+    name = start(fleet, idleSeconds=5)
+    node, drain = f"node/{name}", f"drain/{name}"
+    instance = fleet.get(node).status.provider_id
+    fleet.site.termination_errors.extend([ec2_error(400, "OperationNotPermitted", "protected")] * 9)
+    fleet.delete(BUNDLE)
+    fleet.advance(15)
+    reasons = fleet.why(node)
+    assert reasons.sentence == (
+        f"{node}: aws refused to terminate {instance}, which may still be running and billed: "
+        "OperationNotPermitted: protected."
+    )
+    assert "termination protection" in sections(fleet, node)["To stop paying for it"][0]
+    assert "termination requested: drained: no jobs" in str(sections(fleet, node)["Events (newest first)"])
+    assert (reasons.steps, fleet.why(drain).steps) == ((f"rmctl get {node} -w",), (f"rmctl why {node}",))
+    assert moves.next_step(to_wire(fleet.get(node))) == f"rmctl why {node}"
+    assert "uncordon" not in str(fleet.get(drain).status.conditions)
+    fleet.site.termination_errors.clear()
+    fleet.wait(lambda: fleet.get(node) is None, 60)
+    assert fleet.why(drain).steps == ("rmctl get nodes",)
+
+
+def test_a_move_shows_the_eviction_only_if_that_comes_before_its_own_deadline(fleet: ElasticFleet) -> None:
+    title = "If this phase does not end in time"
+    node = start(fleet)
+    fleet.write(lambda tx: drains.request(tx, node, {"force": True, "timeoutMs": 3_600_000}))
+    assert sections(fleet, JOB)[title][0].endswith(f"the move is aborted, and the job stays on {node}")
+    fleet.write(lambda tx: interruptions.record(tx, node, {"deadline": rfc3339(fleet.clock.time + 120)}))
+    assert sections(fleet, JOB)[title] == (
+        f"in 1m30s the forced drain of {node} evicts the job, which is down until it starts elsewhere",
+    )
+
+
+@pytest.mark.parametrize("cause", ["update", "drain"])
+@pytest.mark.parametrize("refused", [False, True])
+def test_a_running_job_shows_the_launch_that_it_is_waiting_for(fleet: ElasticFleet, cause: str, refused: bool) -> None:
+    node = start(fleet, candidateInstanceTypes=[SMALL, LARGE])
+    fleet.cloud.full = set(ZONES) if refused else set()
+    if cause == "update":
+        fleet.apply(BUNDLE, {"jobs": [a_job_entry(requirements={"requiredCapacity": 3})]})
+    else:
+        fleet.write(lambda tx: drains.request(tx, node, {}))
+    fleet.advance(2)
+    shown = sections(fleet, JOB)
+    if refused:
+        assert "InsufficientInstanceCapacity" in shown[BACKOFFS][0][-1]
+    else:
+        assert shown["Machine"][0][-1].startswith("m5.xlarge of aws" if cause == "update" else "m5.large of aws")
+        assert [row[1] for row in shown["Machine"]] == ["ordered", "launched", "connected"]
+        assert shown["If it does not join"][0] == "in 9m58s its jobs are rescheduled"
+
+
+def test_an_image_that_never_boots_is_not_called_a_refusal(fleet: ElasticFleet) -> None:
+    submit(fleet, provisionTimeoutMs=20_000)
+    fleet.cloud.standing[0].boots = False
+    fleet.advance(25, step=5)
+    reasons = fleet.why(JOB)
+    assert "did not connect within 20s" in dict(reasons.sections)[BACKOFFS][0][-1]
+    assert "m5.large is being avoided until" in str(reasons)
+    assert "Refused" not in str(reasons)
+
+
+def test_an_abandoned_launch_is_no_capacity_and_no_outage_once_a_later_launch_succeeds(fleet: ElasticFleet) -> None:
+    fleet.site.errors[""] = ec2_error(500, "InternalError", "down")
+    submit(fleet, provisionTimeoutMs=15_000)
+    fleet.advance(20, step=5)
+    (abandoned,) = fleet.list("node")
+    assert summarize(to_wire(abandoned)).detail.endswith("InternalError: down")
+    assert fleet.condition(POOL)[1].startswith("0 nodes, 0 of 0 vcpu claimed, 1 job waits, 1 abandoned launch; aws is")
+    assert fleet.get(POOL).status.tiers[0].prospective == 0
+    fleet.advance(400, step=20)
+    fleet.site.errors.clear()
+    fleet.wait(fleet.is_running, 100)
+    assert fleet.condition(POOL, "ProviderDegraded")[0] == "Recovered"
+
+
+def test_describe_groups_the_refusals_of_a_spot_tier(fleet: ElasticFleet) -> None:
+    fleet.cloud.full = set(ZONES)
+    types = [{**SMALL, "instanceType": f"m{generation}.large"} for generation in range(3, 8)]
+    submit(fleet, launchMode="spot", candidateInstanceTypes=types)
+    pairs = details(to_wire(fleet.get(POOL)), World(fleet.clock.time))
+    assert ("Tier spot", "aws, elastic, spot, binpack") in pairs
+    (avoided,) = (text for label, text in pairs if label == "Avoiding")
+    assert avoided.startswith(f"m3.large, m4.large, m5.large and 2 more in {ZONES[0]} until ")
+
+
+def test_a_plan_names_the_zone_of_a_subnet() -> None:
+    machine = {"provider": "aws", "subnet": "subnet-1", "zone": ZONES[0]}
+    assert f"aws in {ZONES[0]}" in list(purchase_lines({"machines": [machine]}))[1]
+
+
+def test_the_page_of_a_pool_shows_the_image_and_age_of_its_catalog(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool(tiers=[a_tier()]))
+    pool = fleet.get(POOL)
+    catalog = CatalogStatus(refreshed_at=fleet.clock.time - 90, type_count=2, image="ami-7")
+    status = pool.status.model_copy(update={"tiers": (TierStatus(name="spot", catalog=catalog),)})
+    with fleet.store.read() as tx:
+        page = detail(tx, Index().read(tx), replace(pool, status=status), None)
+    (shown,) = (section for section in page.sections if section.title == "Catalogs")
+    assert [cell.text for cell in shown.rows[0]] == ["spot", "2 instance types", "image ami-7", "refreshed 1m30s ago"]
