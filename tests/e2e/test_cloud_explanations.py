@@ -23,7 +23,7 @@ from rmctl.resources.wire import to_wire
 from rmctl.store.moving import drains, interruptions
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_sites import ec2_error
-from tests.support.cloud_stage import Clouds, clouds_in
+from tests.support.cloud_stage import REGIONS, Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
@@ -121,18 +121,19 @@ def test_an_image_that_never_boots_is_not_called_a_refusal(fleet: ElasticFleet) 
     assert "Refused" not in str(reasons)
 
 
-def test_an_abandoned_launch_is_no_capacity_and_no_outage_once_a_later_launch_succeeds(fleet: ElasticFleet) -> None:
-    fleet.site.errors[""] = ec2_error(500, "InternalError", "down")
+def test_an_abandoned_launch_is_not_counted_as_capacity(fleet: ElasticFleet) -> None:
+    fleet.cloud.outages[REGIONS["aws"]] = "UNKNOWN"
     submit(fleet, provisionTimeoutMs=15_000)
-    fleet.advance(20, step=5)
+    fleet.advance(40, step=5)
     (abandoned,) = fleet.list("node")
-    assert summarize(to_wire(abandoned)).detail.endswith("InternalError: down")
-    assert fleet.condition(POOL)[1].startswith("0 nodes, 0 of 0 vcpu claimed, 1 job waits, 1 abandoned launch; aws is")
+    detail = summarize(to_wire(abandoned)).detail
+    assert detail == fleet.condition(f"node/{abandoned.name}")[1]
+    assert detail.startswith("its launch was abandoned: aws did not accept the launch within 15s: ")
+    assert fleet.condition(POOL)[1].startswith(
+        "0 nodes, 0 of 0 vcpu claimed, 1 job waits, 1 abandoned launch; "
+        "aws is not responding: cannot check whether the launch succeeded: "
+    )
     assert fleet.get(POOL).status.tiers[0].prospective == 0
-    fleet.advance(400, step=20)
-    fleet.site.errors.clear()
-    fleet.wait(fleet.is_running, 100)
-    assert fleet.condition(POOL, "ProviderDegraded")[0] == "Recovered"
 
 
 def test_describe_groups_the_refusals_of_a_spot_tier(fleet: ElasticFleet) -> None:

@@ -219,9 +219,9 @@ def drain_steps(tx: Tx, drain: Drain) -> tuple[str, ...]:
     """For a drain that cannot go on: both ways out. A node that is gone or being terminated cannot be uncordoned."""
     node, status = drain.spec.node, drain.status
     stored = resources.find(tx, Ref("node", node))
-    if stored is None:
+    if stored is None and status.phase == "done":
         return ("rmctl get nodes",)
-    if stored.status.terminate is not None:
+    if stored is not None and stored.status.terminate is not None:
         return (f"rmctl why {stored.ref}",)
     if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
         first = f"rmctl drain {node} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"

@@ -112,7 +112,10 @@ def test_a_discovered_gpu_type_is_launched_only_for_a_job_with_gpus() -> None:
     [
         (a_tier("z.*"), '"z.*" matches no instance type of aws in eu-central-1'),
         (a_tier("m"), '"m" matches no instance type of aws in eu-central-1; for a whole family, write "m.*"'),
-        (a_tier("far.*"), '"far.*" matches no usable type: far.large is not offered in the tier\'s zones'),
+        (
+            a_tier("far.*"),
+            '"far.*" matches no usable type: far.large is not offered in the tier\'s zones (a), only in c',
+        ),
         (
             a_tier("g.*", machine=STOCK),
             (

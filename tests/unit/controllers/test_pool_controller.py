@@ -15,6 +15,7 @@ from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.machine import SoldOut, TierCost
+from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
 from tests.support.builders import a_pool
 
 NOW = 1_000_000.0
@@ -251,3 +252,33 @@ def test_a_tier_without_a_machine_says_why_it_launches_nothing() -> None:
     pool, _ = decide(pool, waiting_jobs=1, clouds=frozenset({"aws"}))
     message = "1 job waits; tier spot launches nothing: machine.image is not set"
     assert said(pool, "CapacityShort") == ("True", "NoFit", message)
+
+
+def test_a_pool_whose_only_tier_has_no_instance_types_names_the_obstacle() -> None:
+    spec = PoolSpec.model_validate(a_pool(tiers=[{**CLOUD, "candidateInstanceTypes": [], "instanceTypes": ["m6i"]}]))
+    catalogs = {"spot": TierCatalog(query=CatalogQuery(provider="aws", region="eu-1"))}
+    pool = Pool(Ref("pool", "local"), "p", 1, 1, spec, PoolStatus())
+    pool, _ = decide(pool, clouds=frozenset({"aws"}), catalogs=catalogs)
+    message = (
+        "has no nodes, and cannot launch instances; tier spot launches nothing: it has no instance types: "
+        '"m6i" matches no instance type of aws in eu-1; for a whole family, write "m6i.*"'
+    )
+    assert said(pool) == ("True", "HasCapacity", message)
+
+
+@pytest.mark.parametrize(("launched_at", "degraded"), [(NOW - 100, True), (NOW - 10, False)])
+def test_an_outage_is_over_once_a_later_launch_has_succeeded(launched_at: float, degraded: bool) -> None:
+    def launched(name: str, phase: NodePhase, **machine: Any) -> Node:
+        node = a_node(name, phase=phase, machine=MachineStatus(ordered_at=NOW - 200, **machine))
+        return replace(node, spec=node.spec.model_copy(update={"tier": "spot", "provider": "aws"}))
+
+    down = Trouble(reason="Unreachable", message="down")
+    nodes = [
+        launched("a", "prospective", problem="down", trouble=down, unreachable_since=NOW - 90),
+        launched("b", "running", booting_since=launched_at),
+    ]
+    avoided = SoldOut("local", "spot", "", "", NOW + 150, "down", "UNREACHABLE")
+    pool = Pool(Ref("pool", "local"), "p", 1, 1, PoolSpec.model_validate(a_pool(tiers=[CLOUD])), PoolStatus())
+    pool, _ = decide(pool, nodes=nodes, sold_out=[avoided], clouds=frozenset({"aws"}))
+    message = "1 node, 0 of 4 vcpu claimed, 1 abandoned launch" + "; aws is not responding: down" * degraded
+    assert said(pool) == ("True", "HasCapacity", message)
