@@ -112,7 +112,10 @@ def test_a_discovered_gpu_type_is_launched_only_for_a_job_with_gpus() -> None:
     [
         (a_tier("z.*"), '"z.*" matches no instance type of aws in eu-central-1'),
         (a_tier("m"), '"m" matches no instance type of aws in eu-central-1; for a whole family, write "m.*"'),
-        (a_tier("far.*"), '"far.*" matches no usable type: far.large is not offered in the tier\'s zones'),
+        (
+            a_tier("far.*"),
+            '"far.*" matches no usable type: far.large is not offered in the tier\'s zones (a), only in c',
+        ),
         (
             a_tier("g.*", machine=STOCK),
             (
@@ -132,7 +135,7 @@ def test_forty_types_are_explained_in_one_clause() -> None:
     closest = "none of its 40 instance types fits, and of the closest, an empty x.47 has 47 vcpu free, 100 needed"
     assert launched(tier, requiredCapacity=100) == closest
     assert launched(tier, budget=0.5, requiredCapacity=10) == (
-        "all 38 instance types that fit are unavailable, and for the first, x.10 costs 1 an hour, "
+        "all 38 instance types that fit are unavailable, and for the first, x.10 costs 1 per hour, "
         "and the pool spends 0 of at most 0.5"
     )
     assert "of the closest, an empty g.large " in launched(a_tier("x.*", "g.*"), devices=[{"class": "gpu", "count": 2}])
