@@ -1,4 +1,4 @@
-"""The catalog calls of the simulated provider. They fail like its other read-only calls."""
+"""The catalog calls of the simulated provider, which fail like its other read-only calls."""
 
 from __future__ import annotations
 
