@@ -56,7 +56,10 @@ class Failpoint:
                 self.reach(name)
             resource = notification.resource if isinstance(notification, ResourceWritten) else None
             if isinstance(resource, Job) and resource.status.move is not None:
-                self.reach(f"move-{resource.status.move.phase}")
+                steps = resource.status.move.steps  # one reconcile may pass through several phases
+                for step in steps:
+                    if step.started_at == steps[-1].started_at:
+                        self.reach(f"move-{step.name}")
 
     def migrated(self) -> None:
         """Called after the last step of a migration, before its commit."""
