@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from rmctl.resources.canonical_json import canonical
+from rmctl.resources.kinds.boot_rules import TOKEN_PLACEHOLDER
 from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.model import Bool, Count, Frozen, Text
 from rmctl.resources.records.effect import Effect
@@ -25,7 +26,7 @@ UNREACHABLE_BACKOFF_SECONDS = 180.0
 """How long a tier is avoided after its provider has not responded to a launch."""
 CREDENTIALS_SECONDS = 300.0
 """How long nothing is ordered in a place after a refusal of the server's credentials."""
-JOIN_TOKEN = "{joinToken}"  # noqa: S105  it stands for the token
+JOIN_TOKEN = TOKEN_PLACEHOLDER
 """In `userData`: the driver puts the join token of the effect here."""
 
 Refusal = Literal[

@@ -285,7 +285,7 @@ def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
 
 
 def _drain_spec(resource: Interruption, view: InterruptionView, status: InterruptionStatus, now: float) -> Document:
-    """A launched instance is terminated, which frees its place in the tier.
+    """A launched instance is terminated, which frees its slot in the tier.
 
     An instance with volumes is left to its provider: if the notice lapses, the data is still there.
     """
