@@ -8,9 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from rmctl.agent.errors import NO_CAPACITY, NO_RUNTIME, NOT_SHARED, PORT_TAKEN, Refusal
+from rmctl.agent.errors import NO_CAPACITY, PORT_TAKEN, Refusal
 from rmctl.agent.order import Order
 from rmctl.resources.quantities import plain
+from rmctl.resources.records.effect import NO_RUNTIME, NOT_SHARED
 from rmctl.resources.records.images import split_mode
 
 PORT_KINDS = {

@@ -14,9 +14,10 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.agent.errors import NO_PROGRAM, InvalidSpec, Refusal
+from rmctl.agent.errors import InvalidSpec, Refusal
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.exits import CAUSES, ExitCause
 
 OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC

@@ -13,10 +13,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from rmctl.agent.errors import NO_PROGRAM, Refusal
+from rmctl.agent.errors import Refusal
 from rmctl.agent.jobs.folders import open_folder
 from rmctl.agent.order import JobFile
 from rmctl.agent.shim.files import PRIVATE_FILE, PRIVATE_FOLDER, read_json, replace_json
+from rmctl.resources.records.effect import NO_PROGRAM
 from rmctl.resources.records.images import JOB_FOLDER
 
 MODE = 0o644

@@ -11,12 +11,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from rmctl.agent.errors import AGENT_FAULT, INVALID_SPEC, NO_PROGRAM
+from rmctl.agent.errors import AGENT_FAULT
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.shim.child import SHIM_FAULT
 from rmctl.agent.shim.files import memory_file
 from rmctl.agent.shim.processes import shim_failed
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
 CODE = "import sys; sys.path.append(sys.argv[1]); from rmctl.agent.shim.main import main; sys.exit(main(sys.argv[2]))"
 ROOT = str(Path(__file__).absolute().parents[3])

@@ -11,8 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 
-from rmctl.agent.errors import NO_PROGRAM, Refusal
+from rmctl.agent.errors import Refusal
 from rmctl.agent.shim.files import PRIVATE_FOLDER
+from rmctl.resources.records.effect import NO_PROGRAM
 
 IN_MEMORY = ("tmpfs", "ramfs")
 NO_MEMORY = "files: this node has no file system in memory for secrets; mount a tmpfs at /dev/shm"

@@ -15,7 +15,7 @@ from anyio.abc import TaskGroup
 
 from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import LASTS, ImageAsk, Images
-from rmctl.agent.errors import FOLDER_GONE, NO_IMAGE, NO_RUNTIME, NOT_PREPARED, PORT_TAKEN, Refusal
+from rmctl.agent.errors import FOLDER_GONE, NOT_PREPARED, PORT_TAKEN, Refusal
 from rmctl.agent.hardware.cpus import list_allowed_cpus
 from rmctl.agent.jobs import admission, containers, environment, folders, launch_context, logs, masking, pinning
 from rmctl.agent.jobs.admission import NodeResources, admit
@@ -38,6 +38,7 @@ from rmctl.agent.shim import cgroups
 from rmctl.agent.shim.processes import STOPPED, SUPERSEDED, boottime
 from rmctl.agent.tasks import TaskFailed, supervised
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect import NO_IMAGE, NO_RUNTIME
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER
 

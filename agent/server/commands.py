@@ -11,7 +11,7 @@ from anyio import to_thread
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageAsk, Images
-from rmctl.agent.errors import AGENT_FAULT, CANCELLED, NOT_RUNNING, OTHER_FINGERPRINT, UNSUPPORTED, Refusal
+from rmctl.agent.errors import AGENT_FAULT, NOT_RUNNING, OTHER_FINGERPRINT, Refusal
 from rmctl.agent.jobs import logs
 from rmctl.agent.jobs.exec import execute
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
@@ -20,6 +20,7 @@ from rmctl.agent.server.journal import Journal
 from rmctl.agent.server.log_tails import Tails
 from rmctl.agent.shim.processes import STOPPED
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.resources.records.effect import STOPPED_FIRST, UNSUPPORTED
 
 log = structlog.get_logger()
 STARTS = ("start", "start_prepared")
@@ -92,7 +93,7 @@ class Commands:
         kind = command.WhichOneof("action") or ""
         never_began = known is None or self._supervisor.find(_subject(command)) is None
         if kind in STARTS and never_began and self._journal.was_stopped(_subject(command)):
-            return Rejected(CANCELLED, "this instance was already stopped")
+            return Rejected(STOPPED_FIRST, "this instance was already stopped")
         try:
             if known is None:
                 subject = _subject(command)

@@ -1,16 +1,10 @@
-"""What a node can be told to do, as plain values, and how an effect's request spells them.
+"""The commands to an agent, and how each is read from the request of its effect.
 
-A StartJob or PrepareJob request holds `job` (BUNDLE.ROLE.JOB), `project`, `jobUid`, `instance`, `instanceKey`,
-`attempt` and `spec`, the job's spec as it stands on the wire; a StartPreparedJob request holds `instance`; a StopJob
-request holds `instance` and, where it is not the job's own, `graceSeconds`.
+The request of a StartJob or PrepareJob is a `StartRequest`. That of a StartPreparedJob holds `instance`; that of a
+StopJob holds `instance` and, where it is not the job's own, `graceSeconds`.
 
-A StartJob request has `pulled` if the node has just got the image for this run. `imageDigest` is the version of the
-image with which an earlier instance of the run was ready.
-For a run by the clock, StartJob and PrepareJob also hold `runTime`, when it was due.
-
-In a handover the target starts with `takesOver`. The requests PauseOutput, ApplyPosition and ResumeOutput hold
-`instance` and `move`, the number of the move. The `payload` of the first is the text of the target, that of the second
-the position of the source.
+The requests PauseOutput, ApplyPosition and ResumeOutput hold `instance` and `move`, the number of the move.
+The `payload` of the first is the text of the target, that of the second the position of the source.
 
 A WriteFiles request holds `instance`, `files` as in the spec of a job, and the name of the `signal`.
 
@@ -21,13 +15,40 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import MISSING, dataclass, field, fields
 from signal import Signals
 from typing import Literal
 
+from pydantic.alias_generators import to_camel
+
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
+
+PLACEMENT_FIELDS = {
+    "active",
+    "restarted_at",
+    "start_date_time",
+    "schedule",
+    "on_launch",
+    "override_reservation",
+    "priority",
+    "forbid",
+    "same_az",
+    "co_locate_with",
+    "separate_from",
+    "exclusive",
+    "single_use",
+    "run_to_completion",
+    "images",
+    "node",
+    "peers",
+    "placing_stopped",
+    "history_generation",
+    "image_digest",
+}
+"""The fields of a job's spec that a start omits, so that changing them leaves its fingerprint as it is."""
 
 
 @dataclass(frozen=True)
@@ -41,35 +62,54 @@ class File:
 
 
 @dataclass(frozen=True)
-class StartJob:
-    """`secrets` are the values behind the spec's secretEnv; they are in no record."""
+class StartRequest:
+    """The recorded part of a start. It names secrets and files, and holds none of their contents."""
 
-    effect: str
-    fingerprint: str
     project: str
     job: str
+    """BUNDLE.ROLE.JOB"""
     job_uid: str
     instance: str
     instance_key: str
     attempt: int
     spec: JobSpec
-    secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     devices: tuple[str, ...] = ()
-    """Ids of the devices that it gets, in the order of its asks."""
+    """The ids of its devices, in the order in which the spec requests them."""
     gpu_index: int | None = None
-    """Which of the node's GPUs the first of them is."""
-    prepare: bool = False
-    """Admit it, hold its room, and let it begin when StartPrepared says so."""
+    """The position of its first GPU among those of the node."""
     takes_over: bool = False
-    """It puts nothing out until another instance has handed its output over."""
+    """It produces no output until another instance has handed over."""
     pulled: bool = False
-    """The node has just got the image for this run."""
+    """The node has just pulled the image for this run."""
     image_digest: str = ""
-    """The version of the image with which an earlier instance of this run was ready."""
-    login: str = field(default="", repr=False)
-    """USER:PASSWORD for the registry of its image, if the job names a secret for it. It is in no record."""
+    """The version of the image that it must run."""
     run_time: str = ""
-    """When the run was due, for a job by the clock."""
+    """When the run of a cron job was due."""
+
+    def to_document(self) -> Document:
+        """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""
+        values = {key: value for key, slot in _START_FIELDS if (value := getattr(self, slot.name)) != slot.default}
+        values["spec"] = self.spec.model_dump(
+            mode="json", by_alias=True, exclude_defaults=True, exclude=PLACEMENT_FIELDS
+        )
+        return {key: list(value) if isinstance(value, tuple) else value for key, value in values.items()}
+
+
+_START_FIELDS = [(to_camel(slot.name), slot) for slot in fields(StartRequest)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartJob(StartRequest):
+    """A start as it is sent: the request, and the contents of the secrets and files that it names."""
+
+    effect: str
+    fingerprint: str
+    prepare: bool = False
+    """Admit the instance and hold its capacity, but start it only on StartPrepared."""
+    secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """The values of the spec's `secretEnv`."""
+    login: str = field(default="", repr=False)
+    """USER:PASSWORD for the image's registry, if the job names a secret for it."""
     files: tuple[File, ...] = ()
 
     @property
@@ -200,26 +240,17 @@ def start_of(
 ) -> StartJob:
     """Raises KeyError or ValueError for a request of another shape."""
     request = effect.request
+    values = {slot.name: request[key] for key, slot in _START_FIELDS if key in request or slot.default is MISSING}
+    values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}
+    values["spec"] = JobSpec.model_validate(request["spec"])
     return StartJob(
         effect=effect.id,
         fingerprint=effect.fingerprint,
-        project=request["project"],
-        job=request["job"],
-        job_uid=request["jobUid"],
-        instance=request["instance"],
-        instance_key=request["instanceKey"],
-        attempt=request["attempt"],
-        spec=JobSpec.model_validate(request["spec"]),
-        devices=tuple(request.get("devices", ())),
-        gpu_index=request.get("gpuIndex"),
+        prepare=prepare,
         secrets=secrets,
         login=login,
-        pulled=request.get("pulled", False),
-        image_digest=request.get("imageDigest", ""),
-        prepare=prepare,
-        takes_over=request.get("takesOver", False),
-        run_time=request.get("runTime", ""),
         files=files,
+        **values,
     )
 
 

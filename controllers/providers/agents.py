@@ -30,6 +30,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
     CANCELLED,
     INVALID_SPEC,
+    UNSUPPORTED,
     Absent,
     Answer,
     Applied,
@@ -326,7 +327,7 @@ class AgentDriver:
                 case "ResumeOutput":
                     return handover_of(effect, "resume")
                 case other:
-                    return Rejected(f"agents do not support the effect {other}", "UNSUPPORTED")
+                    return Rejected(f"agents do not support the effect {other}", UNSUPPORTED)
         except (KeyError, ValueError) as error:
             return Rejected(f"the request cannot be read: {error}", INVALID_SPEC)
 

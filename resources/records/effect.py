@@ -24,6 +24,8 @@ NOT_SHARED = "JOB_REJECTED_NOT_SHARED"
 """The code of a start for which the agent does not share a folder of this node."""
 NO_RUNTIME = "JOB_REJECTED_NO_RUNTIME"
 """The code of a start for which this node has no container engine."""
+UNSUPPORTED = "UNSUPPORTED"
+"""The code of an effect that its driver or its agent cannot carry out."""
 LACKING = (NO_PROGRAM, NO_IMAGE, NOT_SHARED)
 """Codes of starts for which this node lacks something that others may have."""
 EFFECTS_FINALIZER = "rmctl/effects"

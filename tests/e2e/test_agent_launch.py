@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.errors import INVALID_SPEC, NO_PROGRAM
 from rmctl.agent.jobs.folders import Folder
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.shim.files import write_fence
 from rmctl.agent.shim.processes import boottime
+from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 
 
 def start(path: Path, *command: str, fence: Path | None = None) -> tuple[Folder, Launched | NotLaunched]:

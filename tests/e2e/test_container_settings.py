@@ -12,10 +12,9 @@ import anyio
 import pytest
 from anyio import to_thread
 
-from rmctl.agent.errors import NO_IMAGE, NOT_SHARED
 from rmctl.agent.jobs.pinning import NO_CPUSET
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob, StopJob
-from rmctl.resources.records.effect import Applied, Rejected
+from rmctl.resources.records.effect import NO_IMAGE, NOT_SHARED, Applied, Rejected
 from tests.support import container_engine
 from tests.support.agent_world import World, attempt
 from tests.support.container_engine import CONTAINER_PROGRAMS, PASSWORD, USER, Site, an_engine, running_engine, start

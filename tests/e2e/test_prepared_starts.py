@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.agent.errors import CANCELLED, NO_CAPACITY, NOT_PREPARED, PORT_TAKEN
+from rmctl.agent.errors import NO_CAPACITY, NOT_PREPARED, PORT_TAKEN
 from rmctl.agent.jobs.secret_memory import SecretMemory
 from rmctl.controllers.providers.agent_commands import StartJob, StartPrepared
-from rmctl.resources.records.effect import Applied, Rejected
+from rmctl.resources.records.effect import STOPPED_FIRST, Applied, Rejected
 from tests.support.agent_world import World, a_world
 
 pytestmark = [pytest.mark.anyio, pytest.mark.req("F407")]
@@ -74,7 +74,7 @@ async def test_a_stop_that_comes_first_counts_for_the_next_agent_too(world: Worl
     await agent.kill()
     await world.agent()
     answers += [await world.send(prepared(job)), await world.send(begin(job))]
-    refusal = Rejected("this instance was already stopped", CANCELLED)
+    refusal = Rejected("this instance was already stopped", STOPPED_FIRST)
     assert answers == [refusal] * 4
     assert not world.work(job).exists()
 
@@ -88,7 +88,7 @@ async def test_a_prepared_instance_that_is_stopped_does_not_begin_on_the_next_ag
     await agent.kill()
     await world.agent()
     answer = await world.send(begin(job))
-    assert answer == Rejected("this instance was already stopped", CANCELLED)
+    assert answer == Rejected("this instance was already stopped", STOPPED_FIRST)
     assert not world.work(job).exists()
 
 

@@ -5,17 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from rmctl.agent.errors import (
-    CANCELLED,
-    INVALID_SPEC,
-    NO_CAPACITY,
-    NO_IMAGE,
-    NOT_PREPARED,
-    NOT_RUNNING,
-    OTHER_FINGERPRINT,
-    PORT_TAKEN,
-    UNSUPPORTED,
-)
+from rmctl.agent.errors import NO_CAPACITY, NOT_PREPARED, NOT_RUNNING, OTHER_FINGERPRINT, PORT_TAKEN
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS
 from rmctl.agent.server.session import Heartbeats
 from rmctl.api.agents.messages import Hello
@@ -31,7 +21,16 @@ from rmctl.controllers.providers.agent_commands import (
     WriteFiles,
 )
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
-from rmctl.resources.records.effect import Answer, Applied, Deferred, Rejected
+from rmctl.resources.records.effect import (
+    INVALID_SPEC,
+    NO_IMAGE,
+    STOPPED_FIRST,
+    UNSUPPORTED,
+    Answer,
+    Applied,
+    Deferred,
+    Rejected,
+)
 from tests.simulation.environment import Simulated
 from tests.simulation.images import MISSING_IMAGE
 from tests.simulation.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
@@ -351,7 +350,7 @@ class SimAgent:
             return known[1]
         starts = isinstance(command, (StartJob, StartPrepared))
         if starts and command.instance in self._stopped:
-            return Rejected("a stop of this instance came first", CANCELLED)
+            return Rejected("a stop of this instance came first", STOPPED_FIRST)
         if isinstance(command, StopJob):
             self._stopped.add(command.instance)
         self._journal[command.effect] = (command.fingerprint, None)

@@ -181,7 +181,9 @@ def test_the_agent_reads_a_start_as_the_server_wrote_it():
         },
     )
     spec = JobSpec.model_validate(document)
-    command = StartJob("e", "f", "default", "b.primary.web", "u", "i", "primary", 3, spec, {"KEY": "s"})
+    command = StartJob(
+        "default", "b.primary.web", "u", "i", "primary", 3, spec, effect="e", fingerprint="f", secrets={"KEY": "s"}
+    )
     message = command_to_wire(command)
     order = from_wire(message.start)
     assert (message.effect_id, message.fingerprint, dict(message.start.secret_env)) == ("e", "f", {"KEY": "s"})
@@ -196,7 +198,9 @@ def test_the_agent_reads_a_start_as_the_server_wrote_it():
 def test_the_target_of_a_handover_is_refused_by_agents_that_do_not_know_handovers():
     """They see no `takes_over`, and refuse variables whose names are reserved."""
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
-    message = command_to_wire(StartJob("e", "f", "default", "b.primary.web", "u", "i", "k", 1, spec, takes_over=True))
+    message = command_to_wire(
+        StartJob("default", "b.primary.web", "u", "i", "k", 1, spec, effect="e", fingerprint="f", takes_over=True)
+    )
     order = from_wire(message.start)
     assert (order.takes_over, order.env) == (True, {"A": "b"})
     message.start.ClearField("takes_over")
@@ -207,7 +211,9 @@ def test_the_target_of_a_handover_is_refused_by_agents_that_do_not_know_handover
 def test_a_job_with_files_is_refused_by_agents_that_do_not_write_files():
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     files = (File("a", "${x}", fill=True), File("b", "s", secret=True))
-    message = command_to_wire(StartJob("e", "f", "default", "b.primary.web", "u", "i", "k", 1, spec, files=files))
+    message = command_to_wire(
+        StartJob("default", "b.primary.web", "u", "i", "k", 1, spec, effect="e", fingerprint="f", files=files)
+    )
     assert from_wire(message.start).env == {"A": "b"}
     assert files_from_wire(message.start.files) == (JobFile("a", "${x}", fill=True), JobFile("b", "s", secret=True))
     message.start.ClearField("files")
@@ -261,6 +267,8 @@ def test_a_run_by_the_clock_finds_its_time_in_its_environment():
     """Not among the variables of the order: agents of version 0.1.0 would refuse its name."""
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     time = "2026-12-24T03:00:00Z"
-    message = command_to_wire(StartJob("e", "f", "default", "b.primary.web", "u", "i", "k", 1, spec, run_time=time))
+    message = command_to_wire(
+        StartJob("default", "b.primary.web", "u", "i", "k", 1, spec, effect="e", fingerprint="f", run_time=time)
+    )
     assert dict(message.start.env) == {"A": "b"}
     assert build(from_wire(message.start), {}, {}, address="")["RM_RUN_TIME"] == time

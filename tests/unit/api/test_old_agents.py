@@ -33,7 +33,7 @@ JOB = Ref("job", "b.primary.web", "default")
 
 def command_for(hello: Hello, run_time: str = "", **fields: object) -> list[str]:
     spec = JobSpec.model_validate(a_job_spec(**{"command": ["env"], **fields}))
-    start = StartJob("e", "f", "default", JOB.name, "u", "i", "k", 1, spec, run_time=run_time)
+    start = StartJob("default", JOB.name, "u", "i", "k", 1, spec, effect="e", fingerprint="f", run_time=run_time)
     return list(translator_for(hello)(start).start.command)
 
 
