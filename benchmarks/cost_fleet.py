@@ -13,6 +13,8 @@ from benchmarks.cost_prices import InstanceType, Rental
 from benchmarks.cost_workloads import DAY, HOUR, Job
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.controllers.fleet import silence
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
@@ -20,8 +22,7 @@ from rmctl.controllers.providers.machines import audit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime import passes, silence, workers
-from rmctl.controllers.runtime.manager import Manager
+from rmctl.controllers.runtime import passes, workers
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref

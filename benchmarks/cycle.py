@@ -11,9 +11,9 @@ from benchmarks.figures import Figure, interleaved
 from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
 from benchmarks.raw import raw_store, raw_writes
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus

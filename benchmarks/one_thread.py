@@ -16,12 +16,13 @@ from benchmarks.figures import Figure, busy_seconds
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.report_batch import Report
 from rmctl.api.agents.reports import AgentFacts
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import GATHER_SECONDS, Passes
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
@@ -84,7 +85,7 @@ class OneThread:
         self.fleet.hydrate()
         self.passes = Passes(
             self.store,
-            self.fleet,
+            FleetDomain(self.fleet, clock),
             clock,
             {one.kind: one for one in controllers},
             together=together,
@@ -93,7 +94,7 @@ class OneThread:
         )
         self._connections = Connections()
         driver = AgentDriver(self._connections)
-        self._workers = EffectWorkers(self.store, self.fleet, clock, driver, started_at=clock.time)
+        self._workers = EffectWorkers(self.store, FleetDomain(self.fleet, clock), clock, driver, started_at=clock.time)
         self.passes.start()
         self._workers.start()
         self.facts = AgentFacts(self.store)

@@ -17,8 +17,8 @@ from benchmarks.cycle import DOCUMENT, Instant, OneEffect
 from benchmarks.figures import Figure, interleaved
 from benchmarks.interpreter import configure_like_server
 from benchmarks.peers import Peer, peer
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.names import Ref
 from rmctl.store import resources

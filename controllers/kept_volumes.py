@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.kinds.job import Job
@@ -18,7 +18,7 @@ RETAINED = "Retained"
 MAX_NAMED_NODES = 5
 
 
-def observe(node: Node, allocations: Sequence[Allocation], reader: Reader) -> Sequence[Job]:
+def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> Sequence[Job]:
     """The jobs whose volumes keep the node's instance. They are looked up only if it could be idle."""
     in_use = any(not claim.service for claim in allocations)
     return () if in_use or node.spec.provider == "agent" or node.is_spare else reader.jobs_with_volumes_on(node.name)

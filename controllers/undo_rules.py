@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.resource import Resource
 
@@ -27,7 +27,7 @@ class Change:
         return not self.undo and (self.guarded or on_failure == "undo")
 
 
-def observe_change(owner: Resource[Any, Any], templates: Iterable[Resource[Any, Any]], reader: Reader) -> Change:
+def observe_change(owner: Resource[Any, Any], templates: Iterable[Resource[Any, Any]], reader: FleetReader) -> Change:
     """For `observe`. `templates` are the existing templates that the owner uses."""
     origins = [reader.origin(resource) for resource in (owner, *templates)]
     latest = max(origin.written_at for origin in origins)

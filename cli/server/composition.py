@@ -32,6 +32,7 @@ from rmctl.cli.server.settings import ServerSettings, folders
 from rmctl.cli.server.sockets import names_of_this_machine, tcp_socket, unix_socket
 from rmctl.controllers.definitions.ipc.processes import Limits
 from rmctl.controllers.definitions.server.host import DefinitionHost
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
@@ -50,7 +51,6 @@ from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.environment import Threads, settle_in
 from rmctl.controllers.runtime.housekeeping import Retention
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Answer

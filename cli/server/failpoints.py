@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 
 from rmctl.cli.server.settings import MOVE_PHASES
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.driver import EffectDriver, Safety
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import Answer, EffectRecord, Observation
@@ -79,7 +79,7 @@ class Guarded:
         self.creates = driver.creates
         self.safe: Mapping[str, Safety] = driver.safe
 
-    def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         return self._driver.observe(effect, reader)
 
     def apply(self, effect: EffectRecord) -> Answer:

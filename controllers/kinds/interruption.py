@@ -6,17 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from rmctl.controllers.fleet.changes import Avoid, Block, CancelDrain, RequestDrain, Unblock
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import (
-    Block,
-    CancelDrain,
-    Decision,
-    Facts,
-    Label,
-    RequestDrain,
-    Unblock,
-)
+from rmctl.controllers.runtime.decision import Decision, Facts, Label
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -86,7 +79,7 @@ class InterruptionController:
     kind: ClassVar[str] = "interruption"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Interruption, reader: Reader) -> InterruptionView:
+    def observe(self, resource: Interruption, reader: FleetReader) -> InterruptionView:
         node = reader.find(Ref("node", resource.name))
         known = {hosted.ref for hosted in resource.status.jobs}
         if not isinstance(node, Node):  # a terminated node can go before its last jobs were seen to leave
@@ -129,7 +122,7 @@ class InterruptionController:
         return _continue(resource, view, status, rule, now, is_new=is_new)
 
 
-def _find_jobs(refs: Collection[Ref], reader: Reader) -> dict[Ref, Job]:
+def _find_jobs(refs: Collection[Ref], reader: FleetReader) -> dict[Ref, Job]:
     return {ref: job for ref in sorted(refs) if isinstance(job := reader.find(ref), Job)}
 
 
@@ -206,11 +199,13 @@ def _continue(
     return Decision(
         updated(status, conditions=(_ready(view.node, status, rule),)),
         finalizers=(INTERRUPTION_FINALIZER,),
-        blocks=_block(resource, view, closed=rule != "ignore"),
-        labels=_label(view, resource.spec.kind),
-        drains=(RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else (),
+        changes=(
+            *map(Avoid, _avoided(resource, view, now) if wants_drain else ()),
+            *_block(resource, view, closed=rule != "ignore"),
+            *_label(view, resource.spec.kind),
+            *((RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else ()),
+        ),
         events=(resource.spec.event(),) if is_new else (),
-        sold_out=_avoided(resource, view, now) if wants_drain else (),
         wake=(view.node.ref, *pool) if is_new else (),
         requeue_after=0.0 if wants_drain else _next_check(view.node, status, now),
     )
@@ -229,9 +224,7 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
     return Decision(
         updated(status, outcome=outcome, jobs=(), conditions=(ready,)),
         finalizers=(),
-        blocks=blocks,
-        labels=_label(view, None),
-        drains=drains,
+        changes=(*blocks, *_label(view, None), *drains),
         events=(Event("NodeInterruptionEnded", ENDS[outcome]),) if ends_now else (),
         wake=(view.node.ref,) if ends_now and view.node is not None else (),
     )

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.move_rules import is_past_return
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -42,7 +42,7 @@ class MigrationController:
     kind: ClassVar[str] = "migration"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Migration, reader: Reader) -> MigrationView:
+    def observe(self, resource: Migration, reader: FleetReader) -> MigrationView:
         job = reader.find(_job_of(resource))
         return MigrationView(job if isinstance(job, Job) else None)
 

@@ -8,12 +8,12 @@ from typing import ClassVar
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_service, with_digest
 from rmctl.controllers.messages import counted, fix_and_restart
 from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.rollout import Member, Version, next_batch
 from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.service_jobs import document_on, expand_service, template_name
 from rmctl.controllers.service_nodes import is_there, selects
@@ -67,7 +67,7 @@ class NodeServiceController:
     kind: ClassVar[str] = "node-service"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: NodeService, reader: Reader) -> ServiceView:
+    def observe(self, resource: NodeService, reader: FleetReader) -> ServiceView:
         pools: dict[str, Pool | None] = {}
         nodes = []
         for node in reader.nodes(resource.spec.pool):

@@ -8,11 +8,11 @@ from typing import ClassVar, TypeVar
 
 from rmctl.controllers import kept_volumes
 from rmctl.controllers.catalog_report import catalog_conditions, catalog_status
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.machine_requests import CREDENTIALS_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.placement_requests import policy_of
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
@@ -85,7 +85,7 @@ class PoolController:
     kind: ClassVar[str] = "pool"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Pool, reader: Reader) -> PoolView:
+    def observe(self, resource: Pool, reader: FleetReader) -> PoolView:
         spares = reader.find(Ref("spare-pool", resource.name))
         nodes = [node for node in reader.nodes(resource.name) if isinstance(node, Node)]
         return PoolView(

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import condition
 from rmctl.resources.cron import next_time
@@ -23,7 +23,7 @@ class ScheduleController:
     kind: ClassVar[str] = "schedule"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Schedule, reader: Reader) -> tuple[Ref, ...]:
+    def observe(self, resource: Schedule, reader: FleetReader) -> tuple[Ref, ...]:
         """The resources in `spec.wakes` that exist."""
         named = [ref_of(resolve(one.kind), one.key, resource.project) for one in resource.spec.wakes]
         return tuple(ref for ref in named if reader.find(ref) is not None)

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from rmctl.controllers.expansion import TEMPLATE_LABEL
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.template_rollouts import stage_of
 from rmctl.resources import conditions
@@ -28,7 +28,7 @@ class TemplateController:
     kind: ClassVar[str] = "template"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Template, reader: Reader) -> Users:
+    def observe(self, resource: Template, reader: FleetReader) -> Users:
         """No users once the generation has been ready: their later rollouts are not about this template."""
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.webhook import Webhook
@@ -14,7 +14,7 @@ class WebhookController:
     kind: ClassVar[str] = "webhook"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Webhook, reader: Reader) -> None:  # noqa: ARG002  the webhook is enough
+    def observe(self, resource: Webhook, reader: FleetReader) -> None:  # noqa: ARG002  the webhook is enough
         return None
 
     def decide(self, resource: Webhook, view: None, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from rmctl.controllers.expansion import Expected, expand, restarts, template_names
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.jobs import wanted_document
 from rmctl.controllers.kinds.bundle.rollout import plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.peers import restarts_for_peers
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -48,7 +48,7 @@ class BundleChange:
                 yield job
 
 
-def read_change(reader: SnapshotReader, bundle: Bundle) -> BundleChange:
+def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
     templates = {template.name: template.spec for template in named if isinstance(template, Template)}
     expected = expand(bundle.name, bundle.spec, templates)
@@ -73,6 +73,6 @@ def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView
     return PlannedFleet(view)
 
 
-def release(reader: SnapshotReader, job: Job, view: FleetView) -> None:
+def release(reader: FleetReader, job: Job, view: FleetView) -> None:
     for allocation in reader.allocations(uid=job.uid):
         view.drop_claim(allocation.id)

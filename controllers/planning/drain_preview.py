@@ -7,13 +7,13 @@ from dataclasses import asdict, dataclass, replace
 
 from rmctl.controllers import disruption
 from rmctl.controllers.disruption import Urgency
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.drain import report
 from rmctl.controllers.kinds.drain.jobs import JobSeen, name_of
 from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, ask, find_obstacles
 from rmctl.controllers.kinds.drain.places import Place, find_places
 from rmctl.controllers.kinds.drain.view import read_plans, see_jobs
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
@@ -61,7 +61,7 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
     `warnings` name the outages that force would cause, and the reservations and volumes that would stay behind.
     """
     with fleet.planning():
-        reader = SnapshotReader(tx, fleet, 0.0)
+        reader = FleetReader(tx, fleet, 0.0)
         terms = {name: _terms(name, spec, reader) for name in nodes}
         owners = {name: sorted({c.owner for c in reader.allocations(node=name) if not c.service}) for name in terms}
         jobs = {name: see_jobs([ref for ref in owners[name] if ref.kind == "job"], (), reader) for name in terms}
@@ -87,7 +87,7 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
     }
 
 
-def _terms(name: str, spec: DrainSpec, reader: SnapshotReader) -> Terms:
+def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> Terms:
     node = reader.find(Ref("node", name))
     pool = None if node is None else reader.find(Ref("pool", node.spec.pool))
     return Terms(
@@ -100,13 +100,13 @@ def _terms(name: str, spec: DrainSpec, reader: SnapshotReader) -> Terms:
     )
 
 
-def _reservation_warnings(node: str, owners: Sequence[Ref], reader: SnapshotReader) -> Iterator[str]:
+def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
     for ref in owners:
         if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation):
             yield f"{ref} stays on {node} and {report.staying(reservation).reason}"
 
 
-def _volume_warnings(terms: Terms, owners: Sequence[Ref], reader: SnapshotReader) -> Iterator[str]:
+def _volume_warnings(terms: Terms, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
     """A running job's volumes are an obstacle. Those of a job that is not running would go unnoticed."""
     node = terms.node
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":

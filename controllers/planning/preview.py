@@ -6,6 +6,8 @@ from dataclasses import dataclass, replace
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import BUNDLE_LABEL, Expected, another_run
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.status import gave_up
 from rmctl.controllers.kinds.job.reloading import changed_files
 from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
@@ -16,8 +18,6 @@ from rmctl.controllers.planning.bundle_change import BundleChange, read_change, 
 from rmctl.controllers.planning.change_warnings import change_warnings, keeps_running, stops_first
 from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
 from rmctl.placement.explain.explanation import (
@@ -100,7 +100,7 @@ class Preview:
 def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
     """Ask the placer about this job now, as if it had no claims. None if its pool does not exist."""
     with fleet.planning():
-        reader = SnapshotReader(tx, fleet, server_started_at)
+        reader = FleetReader(tx, fleet, server_started_at)
         pool = reader.find(Ref("pool", job.spec.pool))
         if not isinstance(pool, Pool):
             return None
@@ -165,7 +165,7 @@ def _active(change: BundleChange, made: Expected) -> bool:
 
 
 def _placed(
-    reader: SnapshotReader,
+    reader: FleetReader,
     bundle: Bundle,
     made: Expected,
     change: BundleChange,
@@ -246,7 +246,7 @@ def _placed(
             )
 
 
-def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: SnapshotReader) -> Provisioner:
+def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: FleetReader) -> Provisioner:
     """`job` is None for a new or changed job, which has no history."""
     provisioner = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader))
     return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from rmctl.controllers.runtime.fleet import node_of
-from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, NodeView
 from rmctl.resources.canonical_json import Document
@@ -52,7 +52,7 @@ class PlannedFleet:
     advice: tuple[int, object, Advice] | None = None
     """The advice for the last unschedulable job, after the revision of `view` and the request that it holds for."""
 
-    def add(self, pool: Pool, machine: NewMachine, reader: SnapshotReader) -> NodeView:
+    def add(self, pool: Pool, machine: NewMachine, reader: FleetReader) -> NodeView:
         """Add a machine under a new name. Returns its node."""
         name = f"new machine {len(self.purchases) + 1}"
         tier = pool.spec.tier(machine.tier)
@@ -64,7 +64,7 @@ class PlannedFleet:
             self.budgets[pool.name] = Budget(reader.spent(pool.name), unpriced, pool.spec.limits.spend_per_hour)
         return node
 
-    def supply(self, pool: str, reader: SnapshotReader) -> Supply:
+    def supply(self, pool: str, reader: FleetReader) -> Supply:
         """The pool's supply after the launches planned so far."""
         supply = Supply.of(reader, pool)
         return replace(supply, spent=supply.spent + self.price(pool))

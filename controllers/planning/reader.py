@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import SoldOut
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import has_new_spec
 
 
-class PlanReader(SnapshotReader):
+class PlanReader(FleetReader):
     def __init__(self, tx: Tx, fleet: Fleet) -> None:
         super().__init__(tx, fleet, 0.0)
 

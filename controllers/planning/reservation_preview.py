@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet, claim_of
 from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, find_victims, occupied
 from rmctl.controllers.kinds.reservation.requests import (
     TOO_LATE,
@@ -16,8 +18,6 @@ from rmctl.controllers.kinds.reservation.requests import (
 )
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.runtime.fleet import Fleet, claim_of
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.placement import FleetView, Placed, PoolPolicy, Ranked, Request, Unschedulable
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.claims import granted_devices, leased
@@ -63,7 +63,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
 
 def _answer(
     resource: Reservation,
-    reader: SnapshotReader,
+    reader: FleetReader,
     view: FleetView,
     policy: PoolPolicy,
     its_own: Sequence[CurrentPlacement],
@@ -106,7 +106,7 @@ def _candidate(one: Ranked, request: Request, view: FleetView, policy: PoolPolic
 
 
 def _preempting(
-    reader: SnapshotReader, resource: Reservation, request: Request, view: FleetView, policy: PoolPolicy
+    reader: FleetReader, resource: Reservation, request: Request, view: FleetView, policy: PoolPolicy
 ) -> Document:
     """The reservations that would have to be preempted; empty if that would not be enough, or is not allowed."""
     able = NOTHING_OCCUPIED if resource.spec.preemptible else occupied(reader, resource)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node_service import VERSION_LABEL, NodeServiceController, version_of
 from rmctl.controllers.placement_requests import policy_of, request_for
 from rmctl.controllers.planning.change_warnings import keeps_running
 from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.service_jobs import document_on, expand_service
 from rmctl.placement import Placed, claim_for, plan
 from rmctl.resources.kinds.job import JobSpec
@@ -27,7 +27,7 @@ def preview_service(tx: Tx, service: NodeService, fleet: Fleet, planned: Planned
     return tuple(_previews(PlanReader(tx, fleet), service, planned))
 
 
-def _previews(reader: SnapshotReader, service: NodeService, planned: PlannedFleet) -> Iterator[Preview]:
+def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) -> Iterator[Preview]:
     seen = NodeServiceController().observe(service, reader)
     made = expand_service(service.name, service.spec, seen.templates)
     for node in seen.nodes:

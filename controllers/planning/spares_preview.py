@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.kinds.spare_pool.refill import launch_spares
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.store.db.transaction import Tx
 

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from types import MappingProxyType
 from typing import Any, Protocol
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.node_loss import gives_up_lost_instance
 from rmctl.controllers.providers.agent_commands import (
@@ -21,7 +22,6 @@ from rmctl.controllers.providers.agent_commands import (
     write_of,
 )
 from rmctl.controllers.providers.job_files import Texts, files_of
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
@@ -243,7 +243,7 @@ class AgentDriver:
         self._texts = texts
         self.answer_seconds = seconds
 
-    def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         """Judge by the agent's reports. Unknown while the node is silent, Absent once its instances are given up."""
         if effect.kind == PULL:
             return Absent()  # asking again does no harm, and tells
@@ -367,7 +367,7 @@ def _about_effect(effect: EffectRecord, answer: Answer) -> Answer:
     return Applied(effect.request["image" if effect.kind == PULL else "instance"], answer.detail)
 
 
-def _given_up(effect: EffectRecord, node: Resource[Any, Any], reader: Reader) -> bool:
+def _given_up(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReader) -> bool:
     """Whether the effect on a disconnected node no longer counts. Under `hold` and `stop` an instance may be kept."""
     if node.spec.provider != "agent" and node.status.boot_id is None:
         return True  # its machine has never booted
@@ -380,7 +380,7 @@ def _given_up(effect: EffectRecord, node: Resource[Any, Any], reader: Reader) ->
     return not waits or node.status.given_up
 
 
-def _instance(effect: EffectRecord, reader: Reader) -> Instance | None:
+def _instance(effect: EffectRecord, reader: FleetReader) -> Instance | None:
     wanted = effect.request["instance"]
     return next((found for found in reader.instances(uid=effect.uid) if found.id == wanted), None)
 

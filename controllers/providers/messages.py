@@ -23,9 +23,9 @@ from weakref import WeakValueDictionary
 
 import structlog
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.message_requests import PROVIDER, SEND
 from rmctl.controllers.providers.hook_formats import ROUTING_KEY_LENGTH, BadRoutingKey, requests_for
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
@@ -120,7 +120,7 @@ class MessageDriver:
         self._attempts: WeakValueDictionary[str, Attempt] = WeakValueDictionary()
         """By effect id, for as long as the attempt's thread runs."""
 
-    def observe(self, effect: EffectRecord, reader: Reader) -> Observation:  # noqa: ARG002  nobody can be asked
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:  # noqa: ARG002  nobody can be asked
         return Absent()
 
     def apply(self, effect: EffectRecord) -> Answer:

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any, Protocol
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.devices import Device
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.machine import NewMachine, SoldOut
-from rmctl.resources.records.move_slot import MoveSlot
-from rmctl.resources.resource import Kept, Status
+from rmctl.resources.resource import Kept, Resource, Status
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+class Change(Protocol):
+    """A frozen value that describes a write outside the deciding resource and its children."""
+
+    def apply(self, tx: Tx, owner: Resource[Any, Any], /) -> None:
+        """Write it for the deciding resource. A StoreError refuses the whole decision."""
+        ...
 
 
 @dataclass(frozen=True)
@@ -42,94 +49,6 @@ class Delete:
 
 
 @dataclass(frozen=True)
-class Reserve:
-    """Claim capacity on a node, if the ledger has it and the node has these labels; the value "*" matches any."""
-
-    allocation: Allocation
-    labels: Mapping[str, str] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class Release:
-    """Release a claim; repeating it changes nothing."""
-
-    allocation_id: str
-
-
-@dataclass(frozen=True)
-class Vacant:
-    """Refuse the decision if a claim stands on the node: its machine is about to be terminated."""
-
-    node: str
-
-
-@dataclass(frozen=True)
-class Unconsumed:
-    """Refuse the decision if the spare has taken a job: it is an ordinary node from then on."""
-
-    node: str
-
-
-@dataclass(frozen=True)
-class TakeSlot:
-    """Let a job begin its move, or only wait for its turn if `most` is None.
-
-    `most` is how many jobs of the pool may move at once. The decision is refused if there are as many already, or if
-    the other copy of the bundle moves.
-    """
-
-    slot: MoveSlot
-    most: int | None = None
-
-
-@dataclass(frozen=True)
-class FreeSlot:
-    """End the move of a job, and wake the jobs that wait for their turn; repeating it changes nothing."""
-
-    uid: str
-
-
-@dataclass(frozen=True)
-class Preempt:
-    """End the bookings of a reservation that has agreed to make room for the deciding one, and the time of its jobs.
-
-    `at` is in unix seconds; None means now. Jobs are told, and hold their capacity until they have stopped.
-    """
-
-    reservation: Ref
-    at: float | None = None
-
-
-@dataclass(frozen=True)
-class Absorb:
-    """Count jobs whose time is over as jobs of the deciding reservation until they have stopped.
-
-    The reservation can then claim the capacity that they still use.
-    """
-
-    allocations: tuple[str, ...]
-
-
-Claiming = Reserve | Release | Preempt | Absorb
-
-
-@dataclass(frozen=True)
-class Block:
-    """Add a reason why a node takes no new jobs."""
-
-    node: str
-    reason: str
-    cause: str = ""
-
-
-@dataclass(frozen=True)
-class Unblock:
-    node: str
-    reason: str
-    cause: str = ""
-
-
-@dataclass(frozen=True)
 class Label:
     """Set a label of another resource, or remove it if `value` is None."""
 
@@ -137,40 +56,11 @@ class Label:
     key: str
     value: str | None
 
-
-@dataclass(frozen=True)
-class TagSpare:
-    """Change fields of a node's `spare`, or make the node an ordinary one if `fields` is None."""
-
-    node: str
-    fields: Document | None
-
-
-@dataclass(frozen=True)
-class RequestDrain:
-    """Drain a node by this spec. A drain that runs there already is only ever made stricter."""
-
-    node: str
-    spec: Document
-
-
-@dataclass(frozen=True)
-class CancelDrain:
-    node: str
-    reason: str
-
-
-@dataclass(frozen=True)
-class Room:
-    """The capacity of a node: by resource (vcpu in thousandths, cores, memory in MiB) the total and the claimable part.
-
-    `devices` are in the order in which the node lists them. Existing claims stay.
-    """
-
-    node: str
-    pool: str
-    amounts: Mapping[str, tuple[int, int]]
-    devices: tuple[Device, ...] = ()
+    def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
+        other = resources.find(tx, self.ref)
+        if other is not None:
+            labels = {key: value for key, value in other.labels.items() if key != self.key}
+            resources.replace(tx, other, labels=labels if self.value is None else {**labels, self.key: self.value})
 
 
 @dataclass(frozen=True)
@@ -205,16 +95,11 @@ class Decision:
     children: tuple[Apply | Delete, ...] = ()
     texts: Mapping[str, str] = field(default_factory=dict)
     """The texts whose digests are in the specs of the children."""
-    claims: tuple[Claiming, ...] = ()
-    guards: tuple[Vacant | Unconsumed | TakeSlot | FreeSlot, ...] = ()
-    rooms: tuple[Room, ...] = ()
-    blocks: tuple[Block | Unblock, ...] = ()
-    machines: tuple[NewMachine, ...] = ()
-    """Nodes whose machines are to be started. Claims of the same decision may stand on them."""
-    sold_out: tuple[SoldOut, ...] = ()
-    labels: tuple[Label, ...] = ()
-    spares: tuple[TagSpare, ...] = ()
-    drains: tuple[RequestDrain | CancelDrain, ...] = ()
+    changes: tuple[Change, ...] = ()
+    claims: tuple[Change, ...] = ()
+    """Changes to the capacity ledger. They follow `changes`, and may use capacity that those add."""
+    guards: tuple[Change, ...] = ()
+    """Checked after the claims."""
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
     """Keys of own effects that are not wanted any more. An effect that was never tried is rejected as cancelled by the
@@ -226,5 +111,3 @@ class Decision:
     requeue_after: float | None = None
     remove: bool = False
     """Delete the resource: it has served its purpose."""
-    no_place: bool = False
-    """The pass looked for a place and found none."""

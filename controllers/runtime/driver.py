@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Literal, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.resources.records.effect import Answer, EffectRecord, Observation
 
 Safety = Literal["token", "condition", "observation"]
@@ -24,8 +23,8 @@ class EffectDriver(Protocol):
     safe: Mapping[str, Safety]
     """Every supported effect kind, and why a second try does not repeat it."""
 
-    def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
-        """Find out whether the effect has happened, without changing anything."""
+    def observe(self, effect: EffectRecord, reader: Any) -> Observation:
+        """Find out whether the effect has happened, without changing anything. `reader` is the domain's."""
         ...
 
     def apply(self, effect: EffectRecord) -> Answer:

@@ -11,10 +11,9 @@ from functools import partial
 
 import structlog
 
+from rmctl.controllers.runtime.controller import Domain
 from rmctl.controllers.runtime.driver import EffectDriver, PostingDriver
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.membership import Membership
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
 from rmctl.resources.records.effect import Absent, Answer, Applied, EffectRecord, Observation, Rejected, Unknown
 from rmctl.resources.records.event import Event
@@ -64,7 +63,7 @@ class EffectWorkers:
     def __init__(
         self,
         store: Store,
-        fleet: Fleet,
+        domain: Domain,
         environment: Environment,
         driver: EffectDriver,
         *,
@@ -75,7 +74,7 @@ class EffectWorkers:
     ) -> None:
         self._membership = membership
         self._store = store
-        self._fleet = fleet
+        self._domain = domain
         self._environment = environment
         self._driver = driver
         self._started_at = started_at
@@ -280,7 +279,7 @@ class EffectWorkers:
     def _observe(self, effect: EffectRecord) -> Observation:
         try:
             with self._store.read() as tx:
-                return self._driver.observe(effect, SnapshotReader(tx, self._fleet, self._started_at))
+                return self._driver.observe(effect, self._domain.reader(tx, self._started_at))
         except Exception as error:  # the record stays as it is
             raise ObserveFailed(f"{type(error).__name__}: {error}") from error
 

@@ -27,15 +27,12 @@ from typing import Any
 import structlog
 
 from rmctl.controllers.runtime import pausing
+from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.commit import commit
-from rmctl.controllers.runtime.controller import Controller
+from rmctl.controllers.runtime.controller import Controller, Domain
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.outcomes import Outcomes
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.controllers.runtime.silence import SilenceBaseline
-from rmctl.controllers.runtime.waker import Waker
 from rmctl.resources import conditions
 from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
@@ -74,7 +71,7 @@ class Passes:
     def __init__(
         self,
         store: Store,
-        fleet: Fleet,
+        domain: Domain,
         environment: Environment,
         controllers: Mapping[str, Controller[Any, Any]],
         *,
@@ -84,16 +81,16 @@ class Passes:
     ) -> None:
         """For `gather_seconds` after a batch of passes, transactions run none: their keys are reconciled together."""
         self._store = store
-        self._fleet = fleet
+        self._domain = domain
         self._environment = environment
         self._controllers = controllers
         self._together = together
         self._started_at = started_at
         self._gather_seconds = gather_seconds
-        self.epoch = SilenceBaseline(environment, started_at)
+        self.epoch = ClockEpoch(environment, started_at)
         self._patience = RetryingWriter(store, environment)
         self._outcomes = Outcomes(store, environment, self._patience)
-        self._waker = Waker(fleet, environment)
+        self._trigger = domain.trigger
         self._next_due = -math.inf
         """When the next key is due, in unix seconds; the past if that is unknown."""
         self._rests_until = -math.inf
@@ -126,7 +123,7 @@ class Passes:
         for note in notes_of(notes, KeyDue):
             if note.at < self._next_due and queue.lane_of(note.ref) == queue.HERE:
                 self._next_due, sooner = note.at, True
-        sooner = self._waker.start_timer() or sooner
+        sooner = self._trigger.start_timer() or sooner
         due = not self._stopping and self._seconds_left() <= 0
         if sooner and not due:
             self._signal.set()
@@ -139,7 +136,7 @@ class Passes:
         """
         began = self._environment.monotonic()
         try:
-            self._waker.run(tx, busy=self._in_bulk)
+            self._trigger.run(tx, busy=self._in_bulk)
             left = self._together
             while left > 0 and (keys := self._due_keys(tx, left)):
                 left -= len(keys)
@@ -151,11 +148,11 @@ class Passes:
                     if self._environment.monotonic() - began > SLOW_SECONDS:
                         left = 0
                         break
-                self._waker.advance(tx)
+                self._trigger.advance(tx)
             bulk = queue.next_due(tx, queue.BULK)
             self._in_bulk = bulk is not None and bulk <= tx.now
-            self._waker.run(tx, busy=self._in_bulk)
-            self._waker.start_timer()
+            self._trigger.run(tx, busy=self._in_bulk)
+            self._trigger.start_timer()
             return min((at for at in (queue.next_due(tx), bulk) if at is not None), default=None)
         except RunAgain:
             raise
@@ -202,8 +199,8 @@ class Passes:
     def _seconds_left(self) -> float:
         """Until the next pass is due. Zero or less if one is."""
         now = self._environment.monotonic()
-        due = 0.0 if self._fleet.gained else self._next_due - self._environment.now()
-        timer = min(self._waker.gauges_at, self._waker.widens_at, self._poll_at)
+        due = self._next_due - self._environment.now()
+        timer = min(self._trigger.due_at, self._poll_at)
         return max(min(due, timer - now), self._rests_until - now)
 
     def _run(self, tx: Tx, claim: Claim) -> None:
@@ -219,7 +216,7 @@ class Passes:
         """
         controller = self._controllers.get(claim.ref.kind)
         excluded: dict[str, str] = {}
-        attempts = self._fleet.scheduling.max_attempts
+        attempts = self._domain.max_attempts
         for attempt in range(attempts + 1):
             out_of_attempts = attempt == attempts
             conflicts = attempts if out_of_attempts else 0
@@ -256,11 +253,11 @@ class Passes:
         paused = pausing.decide_paused(tx, resource)
         if paused is not None:
             return resource, paused
-        reader = SnapshotReader(tx, self._fleet, self._store.heard_since(self.epoch.since()))
+        reader = self._domain.reader(tx, self._store.heard_since(self.epoch.since()))
         view = controller.observe(resource, reader)
         released = pausing.released(tx, resource)
         seed = self._environment.random().getrandbits(32)
-        seen = self._fleet.seen() if controller.places else {}
+        seen = self._domain.seen() if controller.places else {}
         clock_set_at = None if self.epoch.change is None else self.epoch.change.at
         facts = Facts(tx.now, seed, dict(excluded), conflicts, seen, clock_set_at)
         decision = controller.decide(resource, view, facts)

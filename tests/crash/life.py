@@ -8,12 +8,12 @@ from functools import partial
 from pathlib import Path
 
 from rmctl.api.agents.reports import AgentFacts
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.driver import EffectDriver
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials

@@ -11,6 +11,7 @@ import pytest
 
 from rmctl.cli.server.clouds import catalog_sources
 from rmctl.controllers.machine_requests import MachineRequest
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.providers.machines.audit import MachineAudit
@@ -18,7 +19,6 @@ from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import tags_of
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts

@@ -19,10 +19,10 @@ import httpx
 import pytest
 
 from rmctl.controllers.kinds.alert.controller import AlertController
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers import git_worktrees, github
 from rmctl.controllers.providers.messages import MailServer, MessageDriver
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Answer, Applied, Deferred, EffectRecord
 from rmctl.store import resources

@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import condition
 from rmctl.resources.records.event import Event
@@ -54,7 +54,7 @@ class LeaseController:
     kind: ClassVar[str] = "lease"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Lease, reader: Reader) -> None:
+    def observe(self, resource: Lease, reader: FleetReader) -> None:
         return None
 
     def decide(self, resource: Lease, view: None, facts: Facts) -> Decision:

@@ -9,15 +9,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
 from rmctl.controllers.node_loss import Silence
-from rmctl.controllers.runtime.decision import Apply, Block, Decision, Facts
+from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, NoSchedule
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from tests.support.builders import a_job_entry, a_pool
 from tests.support.controllers_bundle import BundleStage
+from tests.support.decisions import blocks_of
 
 NOW = 1_000_000.0
 READY = {
@@ -88,7 +90,7 @@ beats = st.lists(st.tuples(st.sampled_from([1.0, 5.0, 16.0, 50.0]), st.booleans(
 def carried_out(blocks: tuple[NoSchedule, ...], decision: Decision, now: float) -> tuple[NoSchedule, ...]:
     """The rows against scheduling as the commit leaves them."""
     rows = {(row.reason, row.by): row for row in blocks}
-    for change in decision.blocks:
+    for change in blocks_of(decision):
         if isinstance(change, Block):
             rows[change.reason, change.cause] = NoSchedule(reason=change.reason, by=change.cause, since=now)
         else:
@@ -131,4 +133,4 @@ def test_a_node_is_lost_only_after_silence_and_without_the_brake(
             assert now - max(heard, started) < 15
         node = replace(node, status=status)
         again = NodeController().decide(node, view, Facts(now=now))
-        assert (again.status, again.blocks, again.events, again.wake) == (status, (), (), ())
+        assert (again.status, blocks_of(again), again.events, again.wake) == (status, (), (), ())

@@ -12,9 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.node_loss import fenced
-from rmctl.controllers.runtime.decision import Decision, Release, Reserve
+from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.records.effect import EffectRecord
 from tests.support.job_stage import Stage, a_job

@@ -14,11 +14,11 @@ from sqlalchemy import delete
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.drain.controller import DrainController
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import JobStatus, MovePhase
 from rmctl.resources.kinds.node import Node, NodeStatus
@@ -190,7 +190,7 @@ class DrainedMachine(RuleBasedStateMachine):
         fleet = Fleet(STORE)
         fleet.hydrate()
         with bypass_writer(STORE) as tx:
-            view = CONTROLLERS[ref].observe(resource, SnapshotReader(tx, fleet, 0.0))
+            view = CONTROLLERS[ref].observe(resource, FleetReader(tx, fleet, 0.0))
         decision = CONTROLLERS[ref].decide(resource, view, Facts(CLOCK.time))
         return Decided(resource, decision)
 

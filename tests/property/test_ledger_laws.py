@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.placement import Amounts, Request
 from rmctl.resources.devices import WHOLE, Booking, Device
 from rmctl.resources.names import Ref

@@ -6,7 +6,9 @@ from random import Random
 
 import pytest
 
-from rmctl.controllers.runtime.decision import Decision, RequestDrain, Unconsumed
+from rmctl.controllers.fleet.changes import RequestDrain, Unconsumed
+from rmctl.controllers.runtime.decision import Decision
+from tests.support.decisions import drains_of, machines_of, spares_of
 from tests.support.sampling import share
 from tests.support.spare_stage import SpareStage
 
@@ -62,10 +64,10 @@ def usable(on: SpareStage) -> list[str]:
 def check(on: SpareStage, before: set[str], decision: Decision) -> None:
     assert len(usable(on)) <= on.spec["targetCount"]
     assert on.status.effective == len(usable(on))
-    ended = {drain.node for drain in decision.drains if isinstance(drain, RequestDrain)}
+    ended = {drain.node for drain in drains_of(decision) if isinstance(drain, RequestDrain)}
     assert ended <= before
     assert {guard.node for guard in decision.guards if isinstance(guard, Unconsumed)} == ended
-    assert not (ended and decision.machines)
+    assert not (ended and machines_of(decision))
     assert len(on.machines) <= max(on.tier["maxNodes"], len(before))
 
 
@@ -79,7 +81,7 @@ def test_a_pool_never_has_a_spare_too_many_and_never_ends_one_that_has_had_a_job
         before = {name for name, node in on.nodes.items() if node.is_spare}
         check(on, before, on.run())
         again = on.run()
-        assert (again.machines, again.drains, again.spares) == ((), (), ())
+        assert (machines_of(again), drains_of(again), spares_of(again)) == ((), (), ())
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job
@@ -21,6 +21,7 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation.disruption_laws import LASTING_DEFERRALS
 from tests.simulation.machine import is_bound_to_exit, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
+from tests.support.decisions import blocks_of, machines_of
 from tests.support.ledger_totals import sum_claims
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ class FinalChecks:
                 if stored is None or row is None or row.expires_at is not None or row.available_at < tx.now + 3:
                     continue
                 decision = self._decision(tx, server, stored)
-                if decision.machines:
+                if machines_of(decision):
                     continue  # nothing wakes a job when a cloud has machines again: it looks by itself
                 if _reason(stored) == "NoFit" and _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
@@ -200,7 +201,7 @@ class FinalChecks:
     def _decision(self, tx: Tx, server: SimServer, resource: Some) -> Decision:
         assert server.manager is not None
         controller = BY_KIND[resource.ref.kind]
-        view = controller.observe(resource, SnapshotReader(tx, server.manager.fleet, server.manager.started_at))
+        view = controller.observe(resource, FleetReader(tx, server.manager.fleet, server.manager.started_at))
         return controller.decide(resource, view, Facts(now=tx.now, seed=1))
 
 
@@ -221,7 +222,7 @@ def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:
 
 def _would_change(tx: Tx, resource: Some, decision: Decision) -> bool:
     new = [e for e in decision.effects if effects.find(tx, resource.uid, e.key) is None]
-    acts = new or decision.claims or decision.children or decision.blocks
+    acts = new or decision.claims or decision.children or blocks_of(decision)
     if isinstance(decision.status, Kept):
         return bool(acts)
     then = None if decision.status is None else conditions.find(decision.status.conditions, "Ready")

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.message_requests import PROVIDER, SEND
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.records.effect import Absent, Answer, Applied, Deferred, EffectRecord, Observation, Unknown
 
@@ -25,7 +25,7 @@ class Mailbox:
     def __init__(self, world: World) -> None:
         self._world = world
 
-    def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         return Absent()
 
     def apply(self, effect: EffectRecord) -> Answer:

@@ -11,9 +11,9 @@ from rmctl.api.agents.messages import Hello, parse_notice
 from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.reports import AgentFacts, Welcomed
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
 from rmctl.resources.records.effect import Answer

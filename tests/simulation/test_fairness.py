@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.controllers.runtime.retry import CAP_SECONDS
 from rmctl.resources import conditions
@@ -77,7 +78,13 @@ class Bench:
         fleet = Fleet(self.store)
         fleet.hydrate()
         started = self.scheduler.now
-        Passes(self.store, fleet, self.environment, {"pool": self.controller}, started_at=started).start()
+        Passes(
+            self.store,
+            FleetDomain(fleet, self.environment),
+            self.environment,
+            {"pool": self.controller},
+            started_at=started,
+        ).start()
 
     def run(self, script: Callable[[], None]) -> None:
         """Run the script as a task beside the others, until it ends."""

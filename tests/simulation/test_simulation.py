@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet import waiting_line, waker
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime import waiting_line, waker
 from tests.simulation.profiles import PROFILES
 from tests.simulation.world import World
 from tests.support.sampling import share

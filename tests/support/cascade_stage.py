@@ -14,6 +14,7 @@ from typing import Any
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import AgentFacts, Welcomed
 from rmctl.api.http.explain.why import Reasons, why
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
@@ -23,7 +24,6 @@ from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, TIER_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document

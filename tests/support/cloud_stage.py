@@ -12,13 +12,14 @@ from typing import Any
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.machine_requests import JOIN_TOKEN, MachineRequest, launch_effect
 from rmctl.controllers.providers.machines.aws import Aws
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.providers.machines.oci import Oci
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.store import effects, resources
@@ -77,7 +78,9 @@ class Stage:
     def restart(self, **options: Any) -> None:
         """A new server, which remembers nothing."""
         self.driver = self.driver_of(FLEET, **options)
-        self._workers = EffectWorkers(self.store, self._fleet, self.clock, self.driver, started_at=self.clock.time)
+        self._workers = EffectWorkers(
+            self.store, FleetDomain(self._fleet, self.clock), self.clock, self.driver, started_at=self.clock.time
+        )
 
     def driver_of(self, fleet: str, **options: Any) -> MachineDriver:
         cloud: Cloud = self._cloud(**options)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
 from rmctl.controllers.kinds.node.health import HealthReport
 from rmctl.controllers.node_loss import Silence
-from rmctl.controllers.runtime.decision import Block, Decision, Facts
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.interruption import Interruption
@@ -19,6 +20,7 @@ from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
 from tests.support.builders import a_pool
+from tests.support.decisions import blocks_of, rooms_of
 
 NOW = 1_000_000.0
 JOB = Ref("job", "ch.primary.web", "default")
@@ -82,12 +84,12 @@ class NodeStage:
             effects=self.effects,
         )
         decision = NodeController().decide(self.node, view, Facts(now=self.now))
-        for change in decision.blocks:
+        for change in blocks_of(decision):
             if isinstance(change, Block):
                 self.rows.append(NoSchedule(reason=change.reason, by=change.cause, since=self.now))
             else:
                 self.rows = [row for row in self.rows if (row.reason, row.by) != (change.reason, change.cause)]
-        self.devices = next((room.devices for room in decision.rooms), ())
+        self.devices = next((room.devices for room in rooms_of(decision)), ())
         status = decision.status
         assert isinstance(status, NodeStatus)
         self.node = replace(self.node, status=status)

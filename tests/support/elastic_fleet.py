@@ -15,6 +15,7 @@ from typing import Any
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import AgentFacts, Welcomed
 from rmctl.api.http.explain import why
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
@@ -24,7 +25,6 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device

@@ -7,13 +7,14 @@ from typing import Any
 
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import INSTANCE_FINALIZER, run_fingerprint
+from rmctl.controllers.fleet.changes import FreeSlot, Release, Reserve, TakeSlot
+from rmctl.controllers.fleet.view import board_of, claim_of, node_of
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView, NodeState, Sibling, _sibling
 from rmctl.controllers.kinds.migration import MigrationController, MigrationView
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.decision import Decision, Facts, FreeSlot, Release, Reserve, TakeSlot
-from rmctl.controllers.runtime.fleet import board_of, claim_of, node_of
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
 from rmctl.placement import Amounts, FleetView, NodeView
 from rmctl.resources import conditions
@@ -32,6 +33,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine, SoldOut
 from rmctl.resources.records.move_slot import MoveSlot
 from tests.support.builders import a_pool
+from tests.support.decisions import machines_of
 
 START = 1_000_000.0
 FRACTION = 0.000_25
@@ -250,7 +252,7 @@ class Stage:
                 case Reserve(allocation=allocation):
                     self.allocations[allocation.id] = allocation
                     self.fleet.put_claim(claim_of(allocation))
-        for machine in decision.machines:
+        for machine in machines_of(decision):
             self.machines[machine.node] = machine
             self.fleet.put_node(node_of(machine))
             self.nodes[machine.node] = NodeState(machine.node, connected=False, machine="m5.large of aws")

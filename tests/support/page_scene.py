@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from sqlalchemy import insert
 
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.conditions import condition, merge
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kind import Shape

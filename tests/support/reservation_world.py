@@ -6,13 +6,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from rmctl.controllers.fleet.changes import Release
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.fleet.waker import wake
 from rmctl.controllers.kinds.reservation.controller import ReservationController
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import Decision, Facts, Release
-from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.passes import Passes
-from rmctl.controllers.runtime.waker import wake
 from rmctl.resources import conditions
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.pool import Pool
@@ -42,7 +44,7 @@ class Stops:
     def __init__(self) -> None:
         self.stopped: tuple[str, ...] = ()
 
-    def observe(self, resource: Pool, reader: Reader) -> None:
+    def observe(self, resource: Pool, reader: FleetReader) -> None:
         return None
 
     def decide(self, resource: Pool, view: None, facts: Facts) -> Decision:
@@ -61,7 +63,9 @@ class ReservationWorld:
         self.fleet.hydrate()
         self._jobs = Stops()
         controllers = {"reservation": ReservationController(), "pool": self._jobs}
-        self._passes = Passes(self.store, self.fleet, self.clock, controllers, started_at=START)
+        self._passes = Passes(
+            self.store, FleetDomain(self.fleet, self.clock), self.clock, controllers, started_at=START
+        )
         self.settle()
 
     def node(self, name: str, count: int) -> None:

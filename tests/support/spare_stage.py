@@ -17,6 +17,7 @@ from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import SoldOut
+from tests.support.decisions import drains_of, machines_of, spares_of
 
 NOW = 1_000_000.0
 SHAPE = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 8192, "pricePerHour": 0.1}
@@ -79,14 +80,14 @@ class SpareStage:
             self.status.conditions, decision.status.conditions, generation=resource.generation, now=self.now
         )
         self.status = decision.status.model_copy(update={"conditions": merged})
-        for machine in decision.machines:
+        for machine in machines_of(decision):
             self.add(machine.node, **machine.spec)
-        for change in decision.spares:
+        for change in spares_of(decision):
             node = self.nodes[change.node]
             tag = None if change.fields is None else {**node.document["spare"], **change.fields}
             document = {**node.document, "spare": tag}
             self.nodes[change.node] = replace(node, document=document, spec=NodeSpec.model_validate(document))
-        for drain in decision.drains:
+        for drain in drains_of(decision):
             self.closed.setdefault(drain.node, set()).add("draining")
         return decision
 

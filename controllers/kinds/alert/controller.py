@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of
 from rmctl.controllers.kinds.alert.incidents import incident_events, limit_to_incidents
 from rmctl.controllers.kinds.alert.messages import message_of, name_of
@@ -21,7 +22,6 @@ from rmctl.controllers.kinds.alert.news import (
 )
 from rmctl.controllers.message_requests import send
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
@@ -56,7 +56,7 @@ class AlertController:
     kind: ClassVar[str] = "alert"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Alert, reader: Reader) -> AlertView:
+    def observe(self, resource: Alert, reader: FleetReader) -> AlertView:
         spec = resource.spec
         selector = parse(spec.selector)
         found = reader.problems(None if spec.scope == "all" else resource.project)

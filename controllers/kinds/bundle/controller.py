@@ -7,6 +7,7 @@ from functools import partial
 from typing import ClassVar
 
 from rmctl.controllers.expansion import Expected
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
@@ -17,7 +18,6 @@ from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.messages import counted
 from rmctl.controllers.rollout_jobs import rollout_events
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources import conditions
@@ -38,7 +38,7 @@ class BundleController:
     def __init__(self) -> None:
         self._cache = ExpansionCache()
 
-    def observe(self, resource: Bundle, reader: Reader) -> BundleView:
+    def observe(self, resource: Bundle, reader: FleetReader) -> BundleView:
         return observe(resource, reader)
 
     def decide(self, resource: Bundle, view: BundleView, facts: Facts) -> Decision:

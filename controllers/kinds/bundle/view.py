@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import BUNDLE_LABEL, run_fingerprint, template_names
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.peers import restarting_peers
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
@@ -50,7 +50,7 @@ class BundleView:
     change: Change = field(default_factory=Change)
 
 
-def observe(bundle: Bundle, reader: Reader) -> BundleView:
+def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     jobs = tuple(job for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
     named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
     used = [template for template in named if isinstance(template, Template) and not template.deleting]
@@ -62,7 +62,7 @@ def observe(bundle: Bundle, reader: Reader) -> BundleView:
 
 
 def _read_neighbours(
-    bundle: Bundle, own: Sequence[Job], templates: Mapping[str, TemplateSpec], reader: Reader
+    bundle: Bundle, own: Sequence[Job], templates: Mapping[str, TemplateSpec], reader: FleetReader
 ) -> Neighbours:
     given = (*bundle.spec.jobs, *templates.values())
     used = set(job_references(text for one in given for _, text in one.texts_with_references()))
@@ -77,7 +77,7 @@ def _read_neighbours(
     return Neighbours(jobs, {one.name: one.status.address or "" for one in found_nodes if isinstance(one, Node)})
 
 
-def _domain(name: str, reader: Reader) -> Domain | None:
+def _domain(name: str, reader: FleetReader) -> Domain | None:
     node = reader.find(Ref("node", name))
     if not isinstance(node, Node):
         return None

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from rmctl.controllers.disruption import Urgency
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain import jobs, report
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, find_obstacles
 from rmctl.controllers.kinds.drain.phases import Seen, next_phase
 from rmctl.controllers.kinds.drain.places import Place, find_places
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainStatus
@@ -34,7 +34,7 @@ class DrainController:
     kind: ClassVar[str] = "drain"
     places: ClassVar[bool] = True
 
-    def observe(self, resource: Drain, reader: Reader) -> DrainView:
+    def observe(self, resource: Drain, reader: FleetReader) -> DrainView:
         return observe(resource, reader)
 
     def decide(self, resource: Drain, view: DrainView, facts: Facts) -> Decision:

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 
 from rmctl.controllers import placement_requests
+from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.launch_limits import image_refusals
 from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate
-from rmctl.controllers.runtime.fleet import node_of
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.explain.explanation import no_machines, sentence, would_fit
 from rmctl.resources.kinds.job import Job

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
 from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.placement_requests import Mate
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.supply import Supply
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.kinds.bundle import Bundle
@@ -48,7 +48,7 @@ def keeps_machine(drain: Drain, node: Node | None) -> bool:
     return drain.spec.when_empty == "keep" or node is None or node.spec.provider == "agent"
 
 
-def observe(drain: Drain, reader: Reader) -> DrainView:
+def observe(drain: Drain, reader: FleetReader) -> DrainView:
     node = reader.find(Ref("node", drain.spec.node))
     if not isinstance(node, Node):
         node = None
@@ -71,7 +71,7 @@ def observe(drain: Drain, reader: Reader) -> DrainView:
     )
 
 
-def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: Reader) -> tuple[JobSeen, ...]:
+def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) -> tuple[JobSeen, ...]:
     """The jobs on a node and those that have left it. Each bundle is read once."""
     jobs = {ref: job for ref in {*here, *left} if isinstance(job := reader.find(ref), Job)}
     names = {(job.project, job.spec.bundle) for job in jobs.values()}
@@ -98,11 +98,11 @@ def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: Reader) -> tu
     return _in_order(map(see, {*here, *left}), bundles)
 
 
-def _jobs_of(project: str, bundle: str, reader: Reader) -> list[Job]:
+def _jobs_of(project: str, bundle: str, reader: FleetReader) -> list[Job]:
     return [job for job in reader.by_label("job", BUNDLE_LABEL, bundle, project) if isinstance(job, Job)]
 
 
-def _migrations(job: Job, reader: Reader) -> tuple[Migration, ...]:
+def _migrations(job: Job, reader: FleetReader) -> tuple[Migration, ...]:
     found = reader.by_label("migration", JOB_UID_LABEL, job.uid, job.project)
     return tuple(sorted((m for m in found if isinstance(m, Migration)), key=lambda m: (m.created_at, m.name)))
 
@@ -126,7 +126,7 @@ def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], object]
     return tuple(sorted(jobs, key=place))
 
 
-def read_plans(jobs: Iterable[Job], reader: Reader) -> Plans:
+def read_plans(jobs: Iterable[Job], reader: FleetReader) -> Plans:
     """The data to plan these jobs with."""
     listed = list(jobs)
     pools = {name: reader.find(Ref("pool", name)) for name in sorted({job.spec.pool for job in listed})}
@@ -142,11 +142,11 @@ def read_plans(jobs: Iterable[Job], reader: Reader) -> Plans:
     )
 
 
-def _mates(project: str, bundle: str, reader: Reader) -> tuple[Mate, ...]:
+def _mates(project: str, bundle: str, reader: FleetReader) -> tuple[Mate, ...]:
     return tuple(Mate(job.ref, job.spec) for job in _jobs_of(project, bundle, reader))
 
 
-def _refusal(node: Node, reader: Reader) -> str:
+def _refusal(node: Node, reader: FleetReader) -> str:
     if node.status.terminate is None:
         return ""
     rejected = (one for one in reader.effects(node.uid) if one.kind == TERMINATE and one.state == "rejected")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar
 
+from rmctl.controllers.fleet.changes import Release
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
     awaited_devices,
@@ -26,8 +28,7 @@ from rmctl.controllers.kinds.job import (
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
 from rmctl.controllers.kinds.job.view import JobView, observe
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import Decision, Facts, Release
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.kinds.job import Job
 from rmctl.store.resource_rows import changed
 
@@ -44,7 +45,7 @@ class JobController:
     kind: ClassVar[str] = "job"
     places: ClassVar[bool] = True
 
-    def observe(self, resource: Job, reader: Reader) -> JobView:
+    def observe(self, resource: Job, reader: FleetReader) -> JobView:
         return observe(resource, reader)
 
     def decide(self, resource: Job, view: JobView, facts: Facts) -> Decision:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.fleet.changes import AddNode, FreeSlot, Release, Reserve, TakeSlot, Vacant
 from rmctl.controllers.kinds.job import instances, messages
 from rmctl.controllers.kinds.job.instances import InstanceState
 from rmctl.controllers.kinds.job.recovery import (
@@ -18,7 +19,7 @@ from rmctl.controllers.kinds.job.recovery import (
     without_instance,
 )
 from rmctl.controllers.kinds.job.view import JobView
-from rmctl.controllers.runtime.decision import Decision, Facts, FreeSlot, Release, Reserve, TakeSlot, Vacant
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -172,9 +173,8 @@ class DecisionBuilder:
             events=self.events,
             wake=tuple(dict.fromkeys(self.wake)),
             guards=self.guards,
-            machines=self.machines,
+            changes=tuple(map(AddNode, self.machines)),
             requeue_after=None if next_pass is None else max(next_pass - self.now, 0.0),
-            no_place=self.no_place,
             cite=self.cite,
         )
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import awaited_devices, ends, instances, launches, move_group, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
@@ -13,7 +14,6 @@ from rmctl.controllers.kinds.job.placement import claim_for, gpu_index, placemen
 from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.runtime.decision import Release, Reserve, TakeSlot
 from rmctl.placement import FleetView, plan
 from rmctl.placement.explain.explanation import no_machines, sentence
 from rmctl.placement.explain.trace import FIRST_RANKED, summary

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from rmctl.controllers import move_rules
 from rmctl.controllers.disruption import Wait, explain
+from rmctl.controllers.fleet.changes import FreeSlot
 from rmctl.controllers.kinds.job import effects, instances, messages, move_group, move_start, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
@@ -33,7 +34,6 @@ from rmctl.controllers.kinds.job.recovery import (
     with_refusal,
 )
 from rmctl.controllers.move_rules import Seen, TargetState
-from rmctl.controllers.runtime.decision import FreeSlot
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import FailedReplacement, Move, MovePhase
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord

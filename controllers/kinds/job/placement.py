@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers import current_catalogs, placement_requests
+from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import group, instances, launches, messages, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
@@ -19,7 +20,6 @@ from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
-from rmctl.controllers.runtime.decision import Reserve
 from rmctl.placement import (
     CONTAINER,
     FleetView,

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import clock_status, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.messages import dormant, fix_and_restart
-from rmctl.controllers.runtime.decision import Release
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Verdict

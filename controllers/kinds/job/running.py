@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import addresses, awaited_devices, clock_status, effects, group, instances, launches
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, silent_condition, wait_for_stop
-from rmctl.controllers.runtime.decision import Release
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration

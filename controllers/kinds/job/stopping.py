@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
+from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import delisting, effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
@@ -25,7 +26,6 @@ from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
-from rmctl.controllers.runtime.decision import Release
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance

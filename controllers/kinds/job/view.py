@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from rmctl.controllers import placement_requests
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.recovery import known_refusals, last_exit_of, recent_refusals
 from rmctl.controllers.launch_limits import machine_image
@@ -15,7 +16,6 @@ from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import DRAINING
@@ -163,7 +163,7 @@ class JobView:
         return next((row for row in self.instances if row.id == instance), None)
 
 
-def observe(job: Job, reader: Reader) -> JobView:
+def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
     unheard, all_unheard = reader.unheard_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
@@ -198,7 +198,7 @@ def observe(job: Job, reader: Reader) -> JobView:
     )
 
 
-def _has_ended(name: str, reader: Reader) -> bool:
+def _has_ended(name: str, reader: FleetReader) -> bool:
     node = reader.find(Ref("node", name))
     return not isinstance(node, Node) or node.deleting or node.status.given_up or node.status.terminate is not None
 
@@ -208,7 +208,7 @@ def _is_changing(job: Job) -> bool:
     return job.generation != status.observed_generation or status.deferred is not None or status.disruption is not None
 
 
-def _with_owner(job: Job, view: JobView, reader: Reader, *, may_start: bool) -> JobView:
+def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool) -> JobView:
     """Add what is needed to decide whether a running instance may be replaced. An eviction needs the budget too."""
     name = job.spec.bundle
     owner = reader.find(Ref("node-service", name) if job.spec.node_service else Ref("bundle", name, job.project))
@@ -225,7 +225,7 @@ def _with_owner(job: Job, view: JobView, reader: Reader, *, may_start: bool) -> 
     )
 
 
-def _observe_instances(job: Job, reader: Reader) -> JobView:
+def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     """The part of the view that tells whether and why the job's instances have ended."""
     allocations = tuple(reader.allocations(uid=job.uid))
     instances = tuple(reader.instances(uid=job.uid))
@@ -256,7 +256,7 @@ def _observe_instances(job: Job, reader: Reader) -> JobView:
     )
 
 
-def _siblings(job: Job, reader: Reader) -> list[Job]:
+def _siblings(job: Job, reader: FleetReader) -> list[Job]:
     if job.owner is None:
         found = reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
     else:
@@ -264,7 +264,7 @@ def _siblings(job: Job, reader: Reader) -> list[Job]:
     return [other for other in found if isinstance(other, Job) and other.uid != job.uid]
 
 
-def _users_in_other_bundles(job: Job, view: JobView, reader: Reader) -> list[Job]:
+def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> list[Job]:
     """Both lookups are cached, and the first is shared by all jobs."""
     listable = not job.spec.node_service and any(row.state == "ready" and row.ports for row in view.instances)
     if not listable or not reader.by_label("job", USES_OTHERS, "true"):
@@ -287,13 +287,13 @@ def _vacated_nodes(job: Job, view: JobView) -> set[str]:
     return nodes | {last.node for last in exits if last is not None and last.cause != "exited"}
 
 
-def _migrations(job: Job, reader: Reader) -> tuple[Migration, ...]:
+def _migrations(job: Job, reader: FleetReader) -> tuple[Migration, ...]:
     found = reader.by_label("migration", JOB_UID_LABEL, job.uid, job.project)
     listed = [one for one in found if isinstance(one, Migration)]
     return tuple(sorted(listed, key=lambda one: (one.created_at, one.name)))
 
 
-def _is_to_move(job: Job, reader: Reader) -> bool:
+def _is_to_move(job: Job, reader: FleetReader) -> bool:
     """Whether a migration asks for it to move, and the job has not ended that move."""
     move = job.status.move
     ended = () if move is None or not move.over else (move.migration, *move.refused)
@@ -301,13 +301,13 @@ def _is_to_move(job: Job, reader: Reader) -> bool:
     return job.status.migration is not None or any(open_ones)
 
 
-def _is_draining(name: str, reader: Reader) -> bool:
+def _is_draining(name: str, reader: FleetReader) -> bool:
     """Whether a drain or an interruption keeps new jobs from the node."""
     node = reader.fleet().node(name)
     return node is not None and DRAINING in node.no_schedule
 
 
-def _abandoned(migrations: Iterable[Migration], node: str | None, reader: Reader) -> Iterator[str]:
+def _abandoned(migrations: Iterable[Migration], node: str | None, reader: FleetReader) -> Iterator[str]:
     """The migrations of drains of this node that have ended."""
     for one in migrations:
         uid = one.labels.get(DRAIN_LABEL)
@@ -317,12 +317,12 @@ def _abandoned(migrations: Iterable[Migration], node: str | None, reader: Reader
                 yield one.name
 
 
-def _interruptions(names: Iterable[str], reader: Reader) -> dict[str, Interruption]:
+def _interruptions(names: Iterable[str], reader: FleetReader) -> dict[str, Interruption]:
     found = {name: reader.find(Ref("interruption", name)) for name in names}
     return {name: notice for name, notice in found.items() if isinstance(notice, Interruption) and notice.in_force}
 
 
-def _find_node(name: str, reader: Reader) -> NodeState | None:
+def _find_node(name: str, reader: FleetReader) -> NodeState | None:
     node = reader.find(Ref("node", name))
     return node_state(node, reader.facts(name)) if isinstance(node, Node) else None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from rmctl.controllers.runtime.decision import Room
+from rmctl.controllers.fleet.changes import Room
 from rmctl.resources.devices import WHOLE, Device
 from rmctl.resources.intervals import Hold, held_at, peak
 from rmctl.resources.kinds.node import Amount, Gpu, Node, NodeSpec, NodeStatus

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from rmctl.controllers import kept_volumes
+from rmctl.controllers.fleet.changes import Avoid, Vacant
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node import (
     backoff,
     capacity,
@@ -23,8 +25,7 @@ from rmctl.controllers.kinds.node import (
 from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import Decision, Facts, Vacant
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.service_nodes import is_there, selects
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.controllers.warmth import warmth
@@ -89,7 +90,7 @@ class NodeController:
     kind: ClassVar[str] = "node"
     places: ClassVar[bool] = False
 
-    def observe(self, resource: Node, reader: Reader) -> NodeView:
+    def observe(self, resource: Node, reader: FleetReader) -> NodeView:
         pool = reader.find(Ref("pool", resource.spec.pool))
         facts = reader.facts(resource.name)
         silence = ALONE
@@ -240,8 +241,12 @@ class NodeController:
         ended = gone and (terminate is not None or life.phase == "terminated")
         decision = Decision(
             status,
-            rooms=capacity.rooms(node, view.facts, devices),
-            blocks=schedulable.block_changes(reasons, view.blocks, node.name),
+            changes=(
+                *map(Avoid, _avoided(node, view, devices, facts.now) if awaited is None else awaited.backoffs),
+                *capacity.rooms(node, view.facts, devices),
+                *schedulable.block_changes(reasons, view.blocks, node.name),
+                *termination.drains(node, view.drain, claims, idle=idle and not view.volume_jobs),
+            ),
             guards=(Vacant(node.name),) if (terminate != node.status.terminate and not ends_jobs) or ended else (),
             effects=(
                 *(() if awaited is None else awaited.effects),
@@ -249,8 +254,6 @@ class NodeController:
                 *prefetch.effects,
             ),
             cancel=(*(() if awaited is None else awaited.cancel), *prefetch.cancel),
-            sold_out=_avoided(node, view, devices, facts.now) if awaited is None else awaited.backoffs,
-            drains=termination.drains(node, view.drain, claims, idle=idle and not view.volume_jobs),
             finalizers=() if ended else _finalizers(node, view.allocations),
             remove=ended,
             events=(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.durations import format_duration
@@ -59,7 +59,7 @@ class Streak:
     jobs: tuple[str, ...]
 
 
-def observe(node: Node, rules: Health, reader: Reader) -> HealthReport:
+def observe(node: Node, rules: Health, reader: FleetReader) -> HealthReport:
     """Reads the live instances only if there are enough failures to matter."""
     since, enough = _counts_from(node, rules, reader.now), rules.rejection_escalation_count
     refused = (record for record in reader.refusals(node.name, since) if not _of_service(record, reader))
@@ -183,7 +183,7 @@ def _rejection(record: EffectRecord) -> Rejection:
     )
 
 
-def _of_service(record: EffectRecord, reader: Reader) -> bool:
+def _of_service(record: EffectRecord, reader: FleetReader) -> bool:
     """Whether a node service was refused: that says nothing about other jobs."""
     job = reader.find(record.owner)
     return isinstance(job, Job) and job.spec.node_service
@@ -193,5 +193,5 @@ def _failed(one: Instance) -> bool:
     return one.signal is not None or one.code not in (0, None)
 
 
-def _runs_elsewhere(uid: str, node: str, reader: Reader) -> bool:
+def _runs_elsewhere(uid: str, node: str, reader: FleetReader) -> bool:
     return any(one.state == "ready" and one.node != node for one in reader.instances(uid=uid))

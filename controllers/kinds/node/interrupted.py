@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
@@ -13,7 +13,7 @@ INTERRUPTED = "Interrupted"
 REASONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
 
 
-def find_interruption(node: Node, reader: Reader) -> Interruption | None:
+def find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
     """Only looked for if the node shows signs of one."""
     shown = find(node.status.conditions, INTERRUPTED)
     if INTERRUPTION_LABEL not in node.labels and (shown is None or shown.status != "True"):

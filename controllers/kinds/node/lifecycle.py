@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import Silence, is_machine_ending
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import instant
@@ -108,7 +108,7 @@ def give_up(node: Node, life: Liveness, now: float, *, terminated_at: float | No
     return life
 
 
-def is_silent(facts: NodeFacts, pool: PoolSpec | None, reader: Reader) -> bool:
+def is_silent(facts: NodeFacts, pool: PoolSpec | None, reader: FleetReader) -> bool:
     """Whether the last heartbeat is so old that the node counts as silent."""
     limits = Disconnect() if pool is None else pool.disconnect
     return reader.now >= max(facts.last_heartbeat, reader.server_started_at) + _silent_after(facts, limits)
@@ -162,7 +162,7 @@ def _silent_after(facts: NodeFacts, limits: Disconnect) -> float:
     return max(limits.silent_seconds, facts.silent_seconds)
 
 
-def single_use_jobs(allocations: Sequence[Allocation], reader: Reader) -> tuple[str, ...]:
+def single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:
     """Jobs on this node with `singleUse`. Only exclusive claims count."""
     jobs = (reader.find(claim.owner) for claim in allocations if claim.exclusive)
     return tuple(sorted(people(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from rmctl.controllers.fleet.changes import Block, Unblock
 from rmctl.controllers.kinds.node.lifecycle import Liveness
 from rmctl.controllers.kinds.node.machine import is_ordered
-from rmctl.controllers.runtime.decision import Block, Unblock
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule

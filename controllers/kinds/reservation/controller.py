@@ -6,6 +6,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from rmctl.controllers.fleet.changes import Absorb, Claiming, Preempt, Release
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import preempting, requests
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
@@ -18,8 +20,7 @@ from rmctl.controllers.kinds.reservation.placers import (
 from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, Occupied, Preemptible, Room, named
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import Absorb, Claiming, Decision, Facts, Preempt, Release
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView
 from rmctl.placement.explain.explanation import after_lost_races
 from rmctl.resources import conditions
@@ -66,7 +67,7 @@ class ReservationController:
     kind: ClassVar[str] = "reservation"
     places: ClassVar[bool] = True
 
-    def observe(self, resource: Reservation, reader: Reader) -> ReservationView:
+    def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
         pool = reader.find(Ref("pool", resource.spec.pool))
         line = reader.line(resource.spec.pool, resource.ref)
         allocations = tuple(reader.allocations(uid=resource.uid))
@@ -318,7 +319,6 @@ def _wait(
         wake=tuple(victim.ref for victim in victims if not victim.agreed),
         finalizers=tuple(dict.fromkeys(finalizers)),
         requeue_after=max(min(due) - now, 0.0),
-        no_place=True,
     )
 
 

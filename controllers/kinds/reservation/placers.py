@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from rmctl.controllers.fleet.changes import Reserve
+from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation import requests
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.decision import Reserve
-from rmctl.controllers.runtime.fleet import claim_of
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement import Placed as Place
 from rmctl.placement.gang import gang

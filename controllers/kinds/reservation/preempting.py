@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import requests
 from rmctl.controllers.kinds.reservation.placers import Inline, Placed, PlacerContext
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.gang import gang
@@ -57,7 +57,7 @@ class Room(NamedTuple):
     placed: Placed
 
 
-def occupied(reader: Reader, resource: Reservation) -> Occupied:
+def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
     """Reservations that are being preempted anyway go first, then the youngest. Paused ones are left alone."""
     allocations = reader.allocations(pool=resource.spec.pool)
     booked: dict[str, list[Allocation]] = {}
@@ -83,7 +83,7 @@ def occupied(reader: Reader, resource: Reservation) -> Occupied:
     )
 
 
-def preempting(reader: Reader, resource: Reservation) -> tuple[str, ...]:
+def preempting(reader: FleetReader, resource: Reservation) -> tuple[str, ...]:
     """The reservations that ask this one to make room."""
     if not resource.spec.preemptible:
         return ()

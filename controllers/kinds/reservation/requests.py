@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from rmctl.controllers.expansion import BUNDLE_LABEL
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.placement_requests import asks_of_devices, policy_of
 from rmctl.controllers.placement_settings import Scheduling
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy, Request, capability_labels
 from rmctl.placement.filters import DRAINING
 from rmctl.placement.rebooking import CurrentPlacement
@@ -115,14 +115,14 @@ def held_amounts(one: Allocation) -> Held:
     )
 
 
-def jobs_of(reader: Reader, resource: Reservation, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
+def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
     """The jobs for which the capacity is reserved, and those that are inside, perhaps of a former holder."""
     nodes = dict.fromkeys(one.node for one in allocations)
     inside = (one.owner for node in nodes for one in reader.allocations(node=node) if one.inside == resource.uid)
     return tuple(dict.fromkeys((*_holder_jobs(reader, resource), *inside)))
 
 
-def _holder_jobs(reader: Reader, resource: Reservation) -> tuple[Ref, ...]:
+def _holder_jobs(reader: FleetReader, resource: Reservation) -> tuple[Ref, ...]:
     holder = (holder_of(resource.project, resource.spec) or "").rpartition("/")[2]
     jobs = reader.by_label("job", BUNDLE_LABEL, holder.partition(".")[0], resource.project) if holder else ()
     return tuple(job.ref for job in jobs if "." not in holder or job.name == holder)
@@ -147,7 +147,7 @@ def current_placements(
     return tuple(found[:size]) if size <= len(found) else ()
 
 
-def lost_nodes(reader: Reader, allocations: Sequence[Allocation]) -> frozenset[str]:
+def lost_nodes(reader: FleetReader, allocations: Sequence[Allocation]) -> frozenset[str]:
     """The lost nodes among those of the allocations."""
     found = (reader.find(Ref("node", name)) for name in {one.node for one in allocations})
     return frozenset(node.name for node in found if isinstance(node, Node) and node.status.phase == "lost")

@@ -6,13 +6,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rmctl.controllers.fleet.changes import AddNode, RequestDrain, TagSpare, Unconsumed
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.spare_pool import report
 from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen, surplus
 from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import Decision, Facts, RequestDrain, TagSpare, Unconsumed
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.supply import Supply
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
@@ -55,7 +56,7 @@ class SparePoolController:
     places: ClassVar[bool] = True
     """Its orders show in the fleet view before they are committed, as those of jobs do."""
 
-    def observe(self, resource: SparePool, reader: Reader) -> SparePoolView:
+    def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:
         name = resource.spec.pool
         pool = reader.find(Ref("pool", name))
         nodes = [node for node in reader.nodes(name) if isinstance(node, Node)]
@@ -114,9 +115,12 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         status,
         finalizers=(SPARES_FINALIZER,),
         guards=tuple(Unconsumed(one.node.name) for one in ended if one.ordered),
-        machines=machines,
-        spares=(*_untagged(ended), *_retagged(resource, [one for one in view.spares if one not in ended])),
-        drains=_drains(ended, f"{counted(len(ended), 'spare')} too many in pool {spec.pool}"),
+        changes=(
+            *map(AddNode, machines),
+            *_untagged(ended),
+            *_retagged(resource, [spare for spare in view.spares if spare not in ended]),
+            *_drains(ended, f"{counted(len(ended), 'spare')} too many in pool {spec.pool}"),
+        ),
         events=report.events(resource, len(kept), len(_failed_orders(resource, view)), ended),
         wake=(Ref("pool", spec.pool),) if changed else (),
         requeue_after=max(min(checks), 0.0),
@@ -132,8 +136,7 @@ def _end_all(resource: SparePool, view: SparePoolView) -> Decision:
         report.updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
         finalizers=(SPARES_FINALIZER,) if awaited else (),
         guards=tuple(Unconsumed(one.node.name) for one in going if one.ordered),
-        spares=_untagged(left),
-        drains=_drains(going, f"{resource.ref} is deleted"),
+        changes=(*_untagged(left), *_drains(going, f"{resource.ref} is deleted")),
         wake=() if awaited else (Ref("pool", resource.spec.pool),),
         requeue_after=view.check_seconds if awaited else None,
     )

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from threading import Lock
 from types import MappingProxyType
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.machine_requests import (
     JOIN_TOKEN,
     RUN,
@@ -19,7 +20,6 @@ from rmctl.controllers.machine_requests import (
     client_token,
 )
 from rmctl.controllers.providers.machines.cloud import ANY, EFFECT_TAG, FLEET_TAG, CallFailed, Cloud, tags_of
-from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.effect import (
@@ -132,7 +132,7 @@ class MachineDriver:
         user_data = str(launch.request.get("userData", "")).replace(JOIN_TOKEN, join)
         return _redacted(self._cloud.console_output(*self._split(provider_id)), join, user_data)
 
-    def observe(self, effect: EffectRecord, reader: Reader) -> Observation:
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         """Look for the machine.
 
         Absent invites to send the call again. If nobody wants the effect any more, nothing is sent, so that it is
@@ -347,7 +347,7 @@ class MachineDriver:
             self._rests.pop(region, None)
 
 
-def _stands(effect: EffectRecord, reader: Reader) -> bool:
+def _stands(effect: EffectRecord, reader: FleetReader) -> bool:
     """Whether the owner exists and is not being deleted."""
     owner = reader.find(effect.owner)
     return owner is not None and owner.uid == effect.uid and not owner.deleting

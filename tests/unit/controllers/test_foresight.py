@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.reservation_preview import preview_reservation
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.reservation import Reservation

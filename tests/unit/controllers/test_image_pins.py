@@ -18,11 +18,11 @@ from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission import NODE_SERVICES
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime import commit
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref
@@ -102,7 +102,7 @@ class Site:
                 owner = resources.find(tx, self.owner)
                 if owner is None:
                     return self
-                view = controller.observe(owner, SnapshotReader(tx, Fleet(self.store), 0))
+                view = controller.observe(owner, FleetReader(tx, Fleet(self.store), 0))
             decision = type(controller)().decide(owner, view, Facts(self.clock.time))
             self.store.write(lambda tx, owner=owner, decision=decision: commit._store(tx, owner, decision))
         assert decision.children == ()

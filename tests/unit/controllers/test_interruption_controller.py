@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Block, CancelDrain, RequestDrain, Unblock
 from rmctl.controllers.kinds.interruption import InterruptionController, InterruptionView
-from rmctl.controllers.runtime.decision import Block, CancelDrain, Decision, Facts, Label, RequestDrain, Unblock
+from rmctl.controllers.runtime.decision import Decision, Facts, Label
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainSpec, DrainStatus
@@ -17,6 +18,7 @@ from rmctl.resources.kinds.job import Job, JobStatus, Restarts
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.names import Ref
 from tests.support.controllers_node import NOW, a_node, facts
+from tests.support.decisions import blocks_of, drains_of, labels_of
 from tests.support.job_stage import a_job
 
 WEB, API = (Ref("job", f"ch.primary.{job}", "default") for job in ("web", "api"))
@@ -64,14 +66,14 @@ class Stage:
         )
         decision = InterruptionController().decide(self.interruption, view, Facts(now=self.now))
         assert InterruptionController().decide(self.interruption, view, Facts(now=self.now)) == decision
-        for change in decision.blocks:
+        for change in blocks_of(decision):
             self.rows = [row for row in self.rows if (row.reason, row.by) != (change.reason, change.cause)]
             if isinstance(change, Block):
                 self.rows.append(NoSchedule(reason=change.reason, by=change.cause, since=self.now))
-        for label in decision.labels:
+        for label in labels_of(decision):
             assert self.node is not None
             self.node = replace(self.node, labels={} if label.value is None else {label.key: label.value})
-        for request in decision.drains:
+        for request in drains_of(decision):
             if isinstance(request, RequestDrain) and self.drain is None:
                 self.drain = a_drain(**request.spec)
         status = decision.status
@@ -114,7 +116,7 @@ def interrupted(**spec: Any) -> Stage:
     ],
 )
 def test_a_notice_makes_a_forced_drain_that_ends_before_the_machine(spec: dict[str, str], timeout_ms: int):
-    [request] = interrupted(**spec).run().drains
+    [request] = drains_of(interrupted(**spec).run())
     assert isinstance(request, RequestDrain)
     assert (request.node, request.spec["timeoutMs"], request.spec["force"]) == ("node-a", timeout_ms, True)
 
@@ -122,7 +124,7 @@ def test_a_notice_makes_a_forced_drain_that_ends_before_the_machine(spec: dict[s
 @pytest.mark.req("F287")
 def test_the_drain_gets_the_strategies_and_the_reason_of_the_notice():
     on = interrupted(strategies={"ch/primary/web": "overlap"}, reason="rehearsal", deadline=rfc3339(NOW + 120))
-    [request] = on.run().drains
+    [request] = drains_of(on.run())
     assert isinstance(request, RequestDrain)
     assert request.spec == {
         "timeoutMs": 90_000,
@@ -136,7 +138,7 @@ def test_the_drain_gets_the_strategies_and_the_reason_of_the_notice():
 @pytest.mark.parametrize(("holds_volumes", "when_empty"), [(False, "terminate"), (True, "keep")])
 def test_a_launched_instance_is_terminated_by_its_drain_unless_it_holds_volumes(holds_volumes: bool, when_empty: str):
     on = replace(interrupted(kind="rebalance"), node=a_node(provider="aws"), holds_volumes=holds_volumes)
-    [request] = on.run().drains
+    [request] = drains_of(on.run())
     assert isinstance(request, RequestDrain)
     assert request.spec["whenEmpty"] == when_empty
 
@@ -145,10 +147,10 @@ def test_a_launched_instance_is_terminated_by_its_drain_unless_it_holds_volumes(
 def test_a_notice_labels_its_node_and_has_one_event_and_one_drain():
     on = interrupted(deadline=rfc3339(NOW + 120))
     decision = on.run()
-    assert decision.labels == (Label(Ref("node", "node-a"), "interruption", "spot-interruption"),)
+    assert labels_of(decision) == (Label(Ref("node", "node-a"), "interruption", "spot-interruption"),)
     assert [event.type for event in decision.events] == ["NodeInterrupted"]
     again = on.run(1)
-    assert (again.labels, again.events, again.drains, again.blocks) == ((), (), (), ())
+    assert (labels_of(again), again.events, drains_of(again), blocks_of(again)) == ((), (), (), ())
     status = on.interruption.status
     assert (status.node_id, status.kind, status.deadline, status.noticed_at, status.lapses_at) == (
         "node-a", "spot-interruption", NOW + 120, NOW, NOW + 420,
@@ -163,11 +165,11 @@ def test_a_notice_labels_its_node_and_has_one_event_and_one_drain():
 def test_a_pool_may_only_cordon_nodes_for_recommendations_or_ignore_them(rule: str, reason: str, closed: bool):
     on = interrupted(kind="rebalance")
     on.rule = rule
-    assert on.run().drains == ()
+    assert drains_of(on.run()) == ()
     assert (on.ready[:2], [row.by for row in on.rows]) == (("True", reason), ["interruption/node-a"] * closed)
     spot = interrupted()
     spot.rule = rule
-    assert len(spot.run().drains) == 1
+    assert len(drains_of(spot.run())) == 1
 
 
 def test_a_job_has_left_only_when_its_old_instance_has_ended():
@@ -237,13 +239,13 @@ def test_a_notice_that_does_not_come_true_lapses_with_its_drain():
     on.heard = NOW + 419
     assert on.run(419.5).requeue_after == 0.5
     decision = on.run(0.5)
-    assert decision.drains == (
+    assert drains_of(decision) == (
         CancelDrain("node-a", "interruption/node-a: the machine was not taken away, so its node takes jobs again"),
     )
-    assert (on.rows, decision.labels) == ([], (Label(Ref("node", "node-a"), "interruption", None),))
+    assert (on.rows, labels_of(decision)) == ([], (Label(Ref("node", "node-a"), "interruption", None),))
     assert (on.ready[:2], on.interruption.status.outcome) == (("True", "Lapsed"), "lapsed")
     again = on.run(1)
-    assert (again.drains, again.events, again.labels, again.requeue_after) == ((), (), (), None)
+    assert (drains_of(again), again.events, labels_of(again), again.requeue_after) == ((), (), (), None)
 
 
 def test_the_drain_of_a_second_notice_ends_with_the_interruption_too():
@@ -253,7 +255,7 @@ def test_the_drain_of_a_second_notice_ends_with_the_interruption_too():
     on.drain = a_drain("second")
     on.run()
     on.heard = NOW + 419
-    assert len(on.run(420).drains) == 1
+    assert len(drains_of(on.run(420))) == 1
 
 
 def test_an_interruption_that_was_over_is_in_force_again_after_a_change():
@@ -264,7 +266,7 @@ def test_an_interruption_that_was_over_is_in_force_again_after_a_change():
     on.interruption = replace(on.interruption, generation=2, spec=InterruptionSpec(node="node-a"))
     assert on.interruption.in_force
     decision = on.run(1)
-    assert (len(decision.drains), len(decision.labels), len(decision.events)) == (1, 1, 1)
+    assert (len(drains_of(decision)), len(labels_of(decision)), len(decision.events)) == (1, 1, 1)
 
 
 @pytest.mark.parametrize("given", [{"heard": NOW + 100}, {"heard": NOW + 200, "started": NOW + 300}])
@@ -287,7 +289,7 @@ def test_a_drain_of_somebody_else_outlives_the_notice():
     after.drain = a_drain("later")
     for on in (before, after):
         on.heard = NOW + 419
-        assert on.run(420).drains == ()
+        assert drains_of(on.run(420)) == ()
         assert on.interruption.status.outcome == "lapsed"
         assert [row.by for row in on.rows] == ["drain/node-a"] * (on is after)
 
@@ -298,7 +300,7 @@ def test_a_withdrawn_interruption_frees_its_node_and_leaves_later_drains():
     withdrawn = on.interruption.status.model_copy(update={"outcome": "withdrawn"})
     on.interruption = replace(on.interruption, status=withdrawn)
     decision = on.run()
-    assert (decision.drains, decision.blocks) == ((), (Unblock("node-a", "draining", "interruption/node-a"),))
+    assert (drains_of(decision), blocks_of(decision)) == ((), (Unblock("node-a", "draining", "interruption/node-a"),))
     assert (on.ready[:2], decision.finalizers) == (("True", "Withdrawn"), ())
 
 
@@ -306,7 +308,7 @@ def test_a_deleted_interruption_takes_its_drain_along():
     on = lapsing()
     on.interruption = replace(on.interruption, deletion_timestamp=NOW)
     decision = on.run()
-    assert (len(decision.drains), on.rows, decision.finalizers) == (1, [], ())
+    assert (len(drains_of(decision)), on.rows, decision.finalizers) == (1, [], ())
 
 
 def test_an_interruption_ends_with_its_node():

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.placement_settings import Scheduling
-from rmctl.controllers.runtime.decision import Facts, Release, Reserve
+from rmctl.controllers.runtime.decision import Facts
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -108,7 +109,7 @@ def test_nowhere_to_go_is_told_in_the_placers_words() -> None:
     assert [(e.type, e.severity, e.message) for e in decision.events] == [
         ("PlacementFailed", "Warning", "noCapacityInAnyPool")
     ]
-    assert (decision.requeue_after, decision.no_place) == (30, True)
+    assert decision.requeue_after == 30
 
 
 def test_what_a_plugin_does_not_admit_is_no_want_of_capacity() -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.runtime.decision import Release, Reserve
+from rmctl.controllers.fleet.changes import Release, Reserve
 from tests.support.job_stage import Stage, begun, crash, stage
 
 

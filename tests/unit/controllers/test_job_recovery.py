@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.runtime.decision import Release, Reserve
+from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.placement import Spare
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import NO_PROGRAM

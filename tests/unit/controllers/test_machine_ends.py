@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Block, RequestDrain, Vacant
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.node_loss import mass_failure
-from rmctl.controllers.runtime.decision import Block, Decision, Facts, RequestDrain, Vacant
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainSpec, DrainStatus
@@ -18,6 +19,7 @@ from rmctl.resources.kinds.node import MachineStatus, Node, NodeSpec, NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from tests.support.controllers_node import NOW, a_claim, facts
+from tests.support.decisions import blocks_of, drains_of
 from tests.support.job_stage import a_pool_resource
 
 TIER = {"name": "spot", "kind": "aws", "scaleOut": "elastic", "region": "eu", "idleSeconds": 60}
@@ -59,15 +61,15 @@ def test_an_empty_machine_whose_node_is_deleted_ends_at_once_and_is_not_cordoned
     decision = decide(deleted(a_machine()), facts=facts())
     assert (ended(decision), decision.guards) == (["eu/i-1"], (Vacant("node-a"),))
     assert [event.type for event in decision.events] == ["NodeTerminated"]
-    assert decision.drains == ()
-    reasons = {change.reason for change in decision.blocks if isinstance(change, Block)}
+    assert drains_of(decision) == ()
+    reasons = {change.reason for change in blocks_of(decision) if isinstance(change, Block)}
     assert reasons == {"terminating"}
 
 
 def test_a_machine_with_jobs_whose_node_is_deleted_is_drained_first() -> None:
     decision = decide(deleted(a_machine()), facts=facts(), allocations=[a_claim()])
     assert ended(decision) == []
-    assert decision.drains == (RequestDrain("node-a", {"force": True, "reason": "the node is deleted"}),)
+    assert drains_of(decision) == (RequestDrain("node-a", {"force": True, "reason": "the node is deleted"}),)
     assert decision.requeue_after is not None
 
 
@@ -80,7 +82,7 @@ def test_jobs_leave_a_machine_that_boots_while_its_node_is_deleted() -> None:
 def test_a_node_whose_machine_was_refused_takes_no_jobs_and_stays_until_the_last_has_left() -> None:
     refused = an_order("rejected")
     waits = decide(a_machine(), effects=refused, allocations=[a_claim()])
-    assert waits.blocks == (Block("node-a", "unreachable", ""),)
+    assert blocks_of(waits) == (Block("node-a", "unreachable", ""),)
     assert (waits.remove, waits.requeue_after) == (False, 30.0)
     over = decide(a_machine(), effects=refused)
     assert (over.remove, over.guards) == (True, (Vacant("node-a"),))
@@ -173,7 +175,7 @@ def test_machines_that_are_terminated_are_not_taken_for_a_mass_failure() -> None
 
 def test_an_idle_machine_of_a_tier_that_was_removed_is_given_back() -> None:
     idle = a_machine(NodeStatus(phase="running", idle_since=NOW - 600), tier="removed")
-    assert decide(idle, facts=facts()).drains == (RequestDrain("node-a", {"reason": "no jobs"}),)
+    assert drains_of(decide(idle, facts=facts())) == (RequestDrain("node-a", {"reason": "no jobs"}),)
 
 
 @pytest.mark.req("FA61")

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
 from rmctl.controllers.placement_settings import Scheduling
-from rmctl.controllers.runtime.decision import Block, Decision, Facts
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import Spare
 from rmctl.resources import conditions
 from rmctl.resources.devices import Device
@@ -18,6 +19,7 @@ from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.machine import SoldOut
 from tests.support.controllers_node import a_claim, facts
+from tests.support.decisions import blocks_of, drains_of, sold_out_of
 from tests.support.job_stage import Stage, a_job, a_pool_resource, begun
 
 NOW = 1_000_000.0
@@ -120,7 +122,9 @@ def test_a_machine_of_oci_gets_a_zone_and_the_subnet_which_spans_them():
     (machine,) = on.machines.values()
     assert (machine.spec["zone"], machine.spec["subnet"]) == ("b", "net")
     refused = {"run/1": record("run/1", "rejected", code="NO_CAPACITY")}
-    assert [one.place for one in decided(a_machine(provider="oci", zone="b", subnet="net"), refused).sold_out] == ["b"]
+    assert [one.place for one in sold_out_of(decided(a_machine(provider="oci", zone="b", subnet="net"), refused))] == [
+        "b"
+    ]
 
 
 GPU_SHAPE = {**SHAPE, "instanceType": "g4dn.xlarge", "gpus": [{"model": "T4", "count": 2}]}
@@ -183,8 +187,8 @@ def test_a_type_that_declares_more_than_its_machine_has_for_a_job_rests_in_every
     came = replace(waits, facts=replace(facts(NOW, **has), node="spot-1"), allocations=claims)
     found = NodeController().decide(booting, came, Facts(NOW))
     rest = () if reason is None else (SoldOut("local", "spot", "m5.large", "", NOW + 3600, reason),)
-    assert found.sold_out == rest
-    assert NodeController().decide(a_machine(found.status), came, Facts(NOW + 1)).sold_out == ()
+    assert sold_out_of(found) == rest
+    assert sold_out_of(NodeController().decide(a_machine(found.status), came, Facts(NOW + 1))) == ()
     on = elastic()
     on.sold_out += rest
     on.run()
@@ -206,10 +210,10 @@ def test_a_tier_that_is_full_or_sold_out_says_so():
 def test_a_node_whose_machine_is_late_takes_no_jobs_until_it_comes():
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     early = decided(a_machine(), started, NOW + 1)
-    assert early.blocks == ()
+    assert blocks_of(early) == ()
     assert conditions.find(early.status.conditions, "Schedulable").status == "True"
     late = decided(a_machine(early.status), started, NOW + 601)
-    assert late.blocks == (Block("spot-1", "unreachable"),)
+    assert blocks_of(late) == (Block("spot-1", "unreachable"),)
 
 
 @pytest.mark.req("F27")
@@ -268,7 +272,7 @@ def test_a_machine_whose_tier_names_no_region_starts_in_that_of_the_settings():
 def test_a_refused_machine_is_removed_and_its_place_left_out():
     found = decided(a_machine(), {"run/1": record("run/1", "rejected", code="NO_CAPACITY", error="none left")})
     assert found.remove
-    assert [(place.place, place.until) for place in found.sold_out] == [("a", NOW + 180)]
+    assert [(place.place, place.until) for place in sold_out_of(found)] == [("a", NOW + 180)]
     assert "none left" in found.status.machine.problem
 
 
@@ -304,10 +308,10 @@ def test_a_deleted_node_ends_its_machine_without_a_cordon_or_a_drain_once_it_is_
     started = {"run/1": record("run/1", "applied", external_ref="eu/i-1")}
     view = NodeView(pool=a_pool_resource(tiers=[TIER]), effects=started, facts=replace(facts(NOW), node="spot-1"))
     used = NodeController().decide(node, replace(view, allocations=[a_claim()]), Facts(NOW))
-    assert (used.effects, used.guards, used.blocks) == ((), (), (Block("spot-1", "terminating"),))
+    assert (used.effects, used.guards, blocks_of(used)) == ((), (), (Block("spot-1", "terminating"),))
     empty = NodeController().decide(node, view, Facts(NOW))
     assert [effect.kind for effect in empty.effects] == ["TerminateMachine"]
-    assert (empty.drains, node.spec.cordoned) == ((), False)
+    assert (drains_of(empty), node.spec.cordoned) == ((), False)
 
 
 def test_nobody_waits_for_the_return_of_a_terminated_machine():

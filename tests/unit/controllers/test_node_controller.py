@@ -6,13 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Block, Room, Unblock
 from rmctl.controllers.node_loss import Silence
-from rmctl.controllers.runtime.decision import Block, Room, Unblock
 from rmctl.resources.kinds.node import NoSchedule, SpareStatus
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.names import Ref
 from tests.support.builders import a_pool
 from tests.support.controllers_node import JOB, NOW, NodeStage, a_claim, a_node, facts
+from tests.support.decisions import blocks_of, rooms_of
 
 
 @pytest.mark.req("F371")
@@ -24,7 +25,7 @@ def test_a_connected_node_runs_and_is_open() -> None:
     assert on.said() == ("True", "Connected", "is connected, 1.5 of 4 vcpu claimed, 1 job")
     assert on.said("Schedulable") == ("True", "Open", "takes new jobs")
     assert (status.jobs, status.ports, status.last_heartbeat) == (("ch/primary/web",), ("8101/tcp",), None)
-    assert (decision.requeue_after, decision.blocks) == (15, ())
+    assert (decision.requeue_after, blocks_of(decision)) == (15, ())
     assert [e.type for e in decision.events] == ["NodeStarted"]
     assert on.run().events == ()
 
@@ -46,7 +47,7 @@ def test_amounts_are_total_cap_reserved_and_free() -> None:
     memory = on.node.status.capacity["memory"]
     assert (memory.total, memory.cap, memory.reserved, memory.free) == (8192, 8192, 100, 8092)
     amounts = {"vcpu": (4000, 3000), "cores": (4, 4), "memory": (8192, 8192)}
-    assert decision.rooms == (Room("node-a", "local", amounts),)
+    assert rooms_of(decision) == (Room("node-a", "local", amounts),)
 
 
 @pytest.mark.req("F200", "F201", "F416")
@@ -68,7 +69,7 @@ def test_a_node_that_shrank_has_nothing_free() -> None:
 def test_a_node_that_was_never_heard_of_says_how_to_bring_it() -> None:
     on = NodeStage(facts=None)
     decision = on.run()
-    assert (on.node.status.phase, decision.rooms, decision.requeue_after) == ("booting", (), None)
+    assert (on.node.status.phase, rooms_of(decision), decision.requeue_after) == ("booting", (), None)
     assert on.said() == (
         "False",
         "NoInventory",
@@ -99,9 +100,9 @@ def test_silent_then_lost_then_back() -> None:
     assert (on.node.status.phase, decision.requeue_after) == ("silent", 45)
     assert on.said() == ("Unknown", "Silent", "is silent; counts as lost after 1m without a heartbeat")
     assert on.said("Schedulable") == ("False", "Unreachable", "is unreachable: its agent sends no heartbeats")
-    assert decision.blocks == (Block("node-a", "unreachable"),)
+    assert blocks_of(decision) == (Block("node-a", "unreachable"),)
     assert (decision.wake, [e.type for e in decision.events]) == ((Ref("pool", "local"), JOB), ["NodeStopping"])
-    assert (on.at(59).blocks, on.node.status.phase) == ((), "silent")
+    assert (blocks_of(on.at(59)), on.node.status.phase) == ((), "silent")
     decision = on.at(60)
     assert (on.node.status.phase, on.node.status.lost_at, decision.requeue_after) == ("lost", NOW + 60, None)
     way_out = "Restart the agent, or run `rmctl node lost node-a` if the node will not return"
@@ -111,12 +112,12 @@ def test_silent_then_lost_then_back() -> None:
     decision = on.at(71)
     status = on.node.status
     assert (status.phase, status.silent_since, status.lost_at) == ("running", None, None)
-    assert decision.blocks == (Unblock("node-a", "unreachable"),)
+    assert blocks_of(decision) == (Unblock("node-a", "unreachable"),)
     assert decision.wake == (Ref("pool", "local"), JOB)
 
 
 def test_a_healthy_node_rests_and_one_that_may_be_silent_soon_does_not() -> None:
-    """One look a second finds the silent among all nodes (controllers/runtime/silence.py)."""
+    """One look a second finds the silent among all nodes (controllers/fleet/silence.py)."""
     on = NodeStage(facts=replace(facts(), silent_seconds=15))
     assert on.run().requeue_after == 300
     assert on.at(13.5).requeue_after == 300
@@ -276,15 +277,15 @@ def test_a_cordon_is_told_with_its_reason_and_the_way_back() -> None:
         "is cordoned: kernel update. `rmctl uncordon node-a` allows new jobs",
     )
     assert on.said() == ("True", "Connected", "is connected, 0 of 4 vcpu claimed, 0 jobs")
-    assert (decision.blocks, [(r.reason, r.by) for r in on.node.status.no_schedule]) == ((), [("cordoned", "spec")])
+    assert (blocks_of(decision), [(r.reason, r.by) for r in on.node.status.no_schedule]) == ((), [("cordoned", "spec")])
 
 
 def test_a_dedicated_node_is_closed_to_others() -> None:
     on = NodeStage(a_node(taints=[{"key": "dedicated", "value": "acme"}]))
-    assert on.run().blocks == (Block("node-a", "dedicated=acme"),)
+    assert blocks_of(on.run()) == (Block("node-a", "dedicated=acme"),)
     assert on.said("Schedulable") == ("False", "Dedicated", "takes only jobs of acme")
     on.node = replace(a_node(), status=on.node.status)
-    assert on.run().blocks == (Unblock("node-a", "dedicated=acme"),)
+    assert blocks_of(on.run()) == (Unblock("node-a", "dedicated=acme"),)
 
 
 def test_rows_keep_the_instant_they_began() -> None:
@@ -304,7 +305,7 @@ def test_a_machine_of_a_cloud_is_ordered() -> None:
 
 def test_rows_that_others_wrote_are_told_with_their_own_and_close_the_node() -> None:
     on = NodeStage(rows=[NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5)])
-    assert on.run().blocks == ()
+    assert blocks_of(on.run()) == ()
     assert on.node.status.no_schedule == (NoSchedule(reason="draining", by="drain/node-a", since=NOW - 5),)
     assert on.said("Schedulable") == (
         "False",
@@ -352,7 +353,7 @@ def test_a_machine_that_was_taken_for_one_job_goes_with_it_once() -> None:
     assert [(event.type, event.message) for event in decision.events] == [
         ("NodeTerminated", "termination requested: singleUse: ch/primary/web has left")
     ]
-    assert decision.blocks == (Block("node-a", "terminating"),)
+    assert blocks_of(decision) == (Block("node-a", "terminating"),)
     assert on.said("Schedulable") == ("False", "Terminating", "its machine is being terminated")
     again = on.at(6)
     assert (again.effects, again.events) == (decision.effects, ())
@@ -364,7 +365,7 @@ def test_a_machine_that_registered_itself_is_never_ended() -> None:
     on.run()
     on.claims, on.single_use = [], ()
     decision = on.run()
-    assert (decision.effects, decision.blocks, on.node.status.terminate) == ((), (), None)
+    assert (decision.effects, blocks_of(decision), on.node.status.terminate) == ((), (), None)
     assert on.said("Schedulable") == ("True", "Open", "takes new jobs")
 
 

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Block, Unblock
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.health import HealthReport
-from rmctl.controllers.runtime.decision import Block, Decision, Unblock
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.node import NodeStatus, Rejection, Unhealthy
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
@@ -22,6 +23,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.controllers_node import NOW, NodeStage
+from tests.support.decisions import blocks_of
 from tests.support.fake_environment import Clocked
 
 NO_ROOM = "JOB_REJECTED_NO_CAPACITY: 0 of 1 vcpu free"
@@ -56,7 +58,7 @@ def test_one_refusal_marks_nothing_and_is_told() -> None:
 def test_three_refusals_within_five_seconds_keep_new_jobs_away() -> None:
     on = NodeStage(health=seen(refused(1, 3, 6)))
     decision = on.at(6)
-    assert decision.blocks == (Block("node-a", "unhealthy"),)
+    assert blocks_of(decision) == (Block("node-a", "unhealthy"),)
     assert types(decision) == ["NodeUnhealthy"]
     assert decision.wake == (Ref("pool", "local"),)
     until = "The node takes no new jobs until one runs here, or until 1970-01-12T13:56:46Z"
@@ -93,7 +95,7 @@ def test_a_job_that_begins_to_run_there_brings_it_back() -> None:
     assert types(on.at(4)) == []
     on.health = seen(refused(1, 2, 3), last_run=NOW + 12)
     decision = on.at(13)
-    assert (decision.blocks, types(decision)) == ((Unblock("node-a", "unhealthy"),), ["NodeHealthy"])
+    assert (blocks_of(decision), types(decision)) == ((Unblock("node-a", "unhealthy"),), ["NodeHealthy"])
     assert on.said("Unhealthy") == ("False", "Healthy", "takes jobs again")
     on.health = seen(refused(1, 2, 3))
     assert types(on.at(14)) == []
@@ -124,14 +126,14 @@ def test_a_node_whose_jobs_end_at_once_and_run_elsewhere_swallows_no_more() -> N
     assert on.at(3).requeue_after == 5
     assert on.node.status.unhealthy is None
     on.health = seen(ended=ends, elsewhere=frozenset("abc"))
-    assert on.at(8).blocks == (Block("node-a", "unhealthy"),)
+    assert blocks_of(on.at(8)) == (Block("node-a", "unhealthy"),)
     said = on.said("Unhealthy")
     assert said is not None
     assert said[:2] == ("True", "BlackHole")
     jobs = "a/primary/web, b/primary/web, c/primary/web"
     assert f"3 jobs failed right after their start here, and run on other nodes: {jobs}" in said[2]
     on.health = replace(on.health, last_ready=NOW + 13)
-    assert on.at(14).blocks == (Unblock("node-a", "unhealthy"),)
+    assert blocks_of(on.at(14)) == (Unblock("node-a", "unhealthy"),)
 
 
 def test_jobs_that_end_at_once_everywhere_are_not_the_nodes_fault() -> None:
@@ -233,4 +235,4 @@ def test_what_lives_on_an_unhealthy_node_is_what_may_bring_it_back(tmp_path) -> 
 def _observed(store, tx):  # type: ignore[no-untyped-def]
     fleet = Fleet(store)
     fleet.hydrate()
-    return NodeController().observe(resources.get(tx, Ref("node", "node-a")), SnapshotReader(tx, fleet, 0.0))
+    return NodeController().observe(resources.get(tx, Ref("node", "node-a")), FleetReader(tx, fleet, 0.0))

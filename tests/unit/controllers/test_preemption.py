@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Preempt
 from rmctl.controllers.placement_settings import Scheduling
-from rmctl.controllers.runtime.decision import Decision, Preempt
+from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.instants import rfc3339
 from rmctl.store import resources
 from rmctl.store.errors import InsufficientCapacity

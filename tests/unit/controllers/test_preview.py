@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.expansion import expand
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.messages import RECOVERING
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.spares_preview import buy_spares
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.placement import Amounts, NodeView
 from rmctl.resources.cron import next_time
 from rmctl.resources.kinds.bundle import Bundle

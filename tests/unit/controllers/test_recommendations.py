@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.interruption import InterruptionController
 from rmctl.controllers.kinds.pool import PoolController
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -47,7 +47,7 @@ class Cloud:
     def reconcile(self, ref: Ref, controller: Any) -> Decision:
         with self.store.read() as tx:
             resource = resources.get(tx, ref)
-            view = controller.observe(resource, SnapshotReader(tx, Fleet(self.store), 0.0))
+            view = controller.observe(resource, FleetReader(tx, Fleet(self.store), 0.0))
         decision: Decision = controller.decide(resource, view, Facts(self.clock.time))
         self.store.write(lambda tx: commit_decision(tx, resource, decision))
         return decision

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet.view import Fleet, claim_of
 from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import Replay, replay
 from rmctl.controllers.runtime.decision import Facts
-from rmctl.controllers.runtime.fleet import Fleet, claim_of
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.kinds.job import Job, JobStatus

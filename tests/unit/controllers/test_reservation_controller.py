@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.changes import Release, Reserve
+from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.reservation.controller import ReservationController, ReservationView
 from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, Occupied, Preemptible
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.decision import Decision, Facts, Release, Reserve
-from rmctl.controllers.runtime.fleet import claim_of
+from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
@@ -133,7 +134,6 @@ def test_without_room_it_waits_and_says_the_sentence() -> None:
     sentence = "no node fits: 1 node has 4 gpu free, 8 needed"
     assert on.said("Unschedulable") == ("True", "NoFit", sentence)
     assert on.said() == ("False", "NoFit", f"waits for a place: {sentence}")
-    assert decision.no_place
     assert [event.type for event in decision.events] == ["PlacementFailed"]
     assert on.run().events == ()
 

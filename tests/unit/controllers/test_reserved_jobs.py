@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from rmctl.controllers.fleet.view import claim_of
 from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.kinds.reservation.requests import holder_of
 from rmctl.controllers.placement_requests import policy_of
-from rmctl.controllers.runtime.fleet import claim_of
 from rmctl.placement import plan
 from rmctl.placement.explain.explanation import sentence, would_fit
 from rmctl.resources.devices import Booking

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.runtime.decision import RequestDrain, TagSpare, Unconsumed
+from rmctl.controllers.fleet.changes import RequestDrain, TagSpare, Unconsumed
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
+from tests.support.decisions import drains_of, machines_of, spares_of
 from tests.support.spare_stage import NOW, SpareStage
 
 ENCODE = frozenset({"encode:1", "tools:2"})
@@ -26,7 +27,7 @@ def test_missing_spares_are_ordered_from_the_first_elastic_tier():
     on = SpareStage({"warmFor": ["encode"], "reservedFor": ["encode"], "exclusive": True})
     decision = on.run()
     tag = {"warmFor": ["encode"], "reservedFor": ["encode"], "exclusive": True}
-    assert [(one.tier, one.spec["spare"], one.spec["region"]) for one in decision.machines] == [
+    assert [(one.tier, one.spec["spare"], one.spec["region"]) for one in machines_of(decision)] == [
         ("spot", tag, "eu-central-1")
     ] * 2
     assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
@@ -38,7 +39,7 @@ def test_spares_on_their_way_count():
     on = SpareStage()
     on.run()
     decision = on.run()
-    assert (decision.machines, decision.events) == ((), ())
+    assert (machines_of(decision), decision.events) == ((), ())
     assert (on.status.effective, on.status.prospective) == (2, 2)
 
 
@@ -54,14 +55,14 @@ def test_a_spare_that_takes_a_job_is_replaced_and_stays_an_ordinary_node():
     taken, *_ = on.machines
     on.take(taken)
     decision = on.run()
-    assert len(decision.machines) == 1
+    assert len(machines_of(decision)) == 1
     assert decision.events == (Event("SpareUnderflow", "1 of 2 spares", "Warning"),)
     assert on.said("Underflow") == ("True", "Provisioning", "1 of 2 spares, 1 on its way")
     assert on.status.consumed_last_hour == 1
     on.claimed.clear()  # the job has left
     on.boot_all()
     decision = on.run()
-    assert (decision.machines, decision.drains) == ((), ())
+    assert (machines_of(decision), drains_of(decision)) == ((), ())
     assert taken not in [one.name for one in on.status.nodes]
     on.now += 3601
     on.run()
@@ -74,9 +75,9 @@ def test_a_spare_that_takes_no_jobs_does_not_count(reason):
     on = ready()
     closed, *_ = on.machines
     on.closed[closed] = {reason}
-    assert len(on.run().machines) == 1
+    assert len(machines_of(on.run())) == 1
     on.spec["targetCount"] = 0
-    assert closed not in [drain.node for drain in on.run().drains]
+    assert closed not in [drain.node for drain in drains_of(on.run())]
 
 
 def test_a_silent_spare_counts_until_it_is_lost():
@@ -84,9 +85,9 @@ def test_a_silent_spare_counts_until_it_is_lost():
     silent, *_ = on.machines
     on.closed[silent] = {"unreachable"}
     on.change(silent, phase="silent")
-    assert on.run().machines == ()
+    assert machines_of(on.run()) == ()
     on.change(silent, phase="lost")
-    assert len(on.run().machines) == 1
+    assert len(machines_of(on.run())) == 1
 
 
 @pytest.mark.req("F219", "F231", "F241")
@@ -101,10 +102,10 @@ def test_the_coldest_spares_above_the_target_are_drained():
     on.spec = {"targetCount": 1}
     decision = on.run()
     reason = {"reason": "2 spares too many in pool cloud"}
-    assert decision.drains == (RequestDrain(cold, reason), RequestDrain(luke, reason))
+    assert drains_of(decision) == (RequestDrain(cold, reason), RequestDrain(luke, reason))
     assert decision.guards == (Unconsumed(cold), Unconsumed(luke))
     assert on.said() == ("True", "AtTarget", "has 1 of 1 spare")
-    assert on.run().drains == ()
+    assert drains_of(on.run()) == ()
 
 
 @pytest.mark.req("F242", "FA38")
@@ -113,18 +114,18 @@ def test_of_equally_cold_spares_the_one_that_was_idle_for_longest_goes():
     first, second, third = on.machines
     on.change(second, idle_since=NOW - 50)
     on.spec = {"targetCount": 2}
-    assert [drain.node for drain in on.run().drains] == [second]
+    assert [drain.node for drain in drains_of(on.run())] == [second]
     on.spec = {"targetCount": 1}
-    assert [drain.node for drain in on.run().drains] == [min(first, third)]
+    assert [drain.node for drain in drains_of(on.run())] == [min(first, third)]
 
 
 def test_a_spare_that_has_not_booted_is_the_coldest():
     on = ready(1)
     on.now += 100
     on.spec = {"targetCount": 2}
-    (coming,) = (one.node for one in on.run().machines)
+    (coming,) = (one.node for one in machines_of(on.run()))
     on.spec = {"targetCount": 1}
-    assert [drain.node for drain in on.run().drains] == [coming]
+    assert [drain.node for drain in drains_of(on.run())] == [coming]
 
 
 @pytest.mark.req("FA38")
@@ -132,24 +133,24 @@ def test_a_registered_node_is_no_spare_any_more_but_never_ended():
     on = SpareStage({"targetCount": 0}, tier=None)
     on.add("rack-1", pool="cloud", spare={"warmFor": ["encode"]})
     decision = on.run()
-    assert (decision.spares, decision.drains) == ((TagSpare("rack-1", None),), ())
+    assert (spares_of(decision), drains_of(decision)) == ((TagSpare("rack-1", None),), ())
 
 
 @pytest.mark.req("F239", "F240", "F423")
 def test_after_a_machine_that_did_not_come_none_is_ordered_for_a_minute():
     on = SpareStage({"targetCount": 1})
-    (refused,) = (one.node for one in on.run().machines)
+    (refused,) = (one.node for one in machines_of(on.run()))
     on.remove(refused)
     decision = on.run()
-    assert (decision.machines, decision.requeue_after) == ((), 60)
+    assert (machines_of(decision), decision.requeue_after) == ((), 60)
     assert on.status.next_attempt_at == NOW + 60
     why = f"{refused} did not come, see `rmctl events --for node/{refused}`"
     at = "1970-01-12T13:47:40Z"
     assert on.said() == ("False", "BackingOff", f"has 0 of 1 spare; {why}; the next machine is ordered at {at}")
     on.now += 59
-    assert on.run().machines == ()
+    assert machines_of(on.run()) == ()
     on.now += 1
-    (again,) = (one.node for one in on.run().machines)
+    (again,) = (one.node for one in machines_of(on.run()))
     assert again != refused
     assert on.status.next_attempt_at is None
 
@@ -160,7 +161,7 @@ def test_refused_orders_do_not_report_the_same_shortage_again():
     events = []
     for _ in range(3):
         ordered = on.run()
-        on.remove(ordered.machines[0].node)
+        on.remove(machines_of(ordered)[0].node)
         events += [*ordered.events, *on.run().events]
         on.now += 60
     assert events == [Event("SpareUnderflow", "0 of 1 spare", "Warning")]
@@ -170,14 +171,14 @@ def test_a_machine_that_is_given_up_while_it_boots_did_not_come_either():
     on = SpareStage({"targetCount": 1})
     on.run()
     on.change(*on.machines, phase="terminated")
-    assert on.run().machines == ()
+    assert machines_of(on.run()) == ()
     assert on.status.next_attempt_at == NOW + 60
 
 
 def test_a_place_that_is_sold_out_is_asked_again_once_it_may_have_one():
     on = SpareStage(sold_out=[SoldOut("cloud", "spot", "m5.large", "", NOW + 20, "no capacity")])
     decision = on.run()
-    assert (decision.machines, decision.requeue_after) == ((), 20)
+    assert (machines_of(decision), decision.requeue_after) == ((), 20)
     words = "m5.large is being avoided until 1970-01-12T13:47:00Z: no capacity"
     assert on.said() == ("False", "BackingOff", f"has 0 of 2 spares; {words}")
     assert on.said("Stalled") is None
@@ -187,7 +188,7 @@ def test_a_place_that_is_sold_out_is_asked_again_once_it_may_have_one():
 def test_a_pool_without_an_elastic_tier_reports_the_shortage_once_and_orders_nothing():
     on = SpareStage(tier=None)
     decision = on.run()
-    assert decision.machines == ()
+    assert machines_of(decision) == ()
     assert decision.events == (Event("SpareUnderflow", "0 of 2 spares", "Warning"),)
     words = "pool cloud starts no machines: give it an elastic tier, or lower targetCount"
     assert on.said() == ("False", "Underflow", f"has 0 of 2 spares; {words}")
@@ -217,16 +218,16 @@ LIMITS = {
 def test_the_limits_of_the_pool_hold_for_spares(case):
     fields, reason, words = LIMITS[case]
     on = SpareStage(**fields)
-    assert len(on.run().machines) == 1
+    assert len(machines_of(on.run())) == 1
     on.boot_all()
-    assert on.run().machines == ()
+    assert machines_of(on.run()) == ()
     assert on.said("Stalled") == ("True", reason, words)
     assert on.said("Underflow") == ("True", reason, "1 of 2 spares")
 
 
 def test_a_server_without_access_to_the_cloud_orders_nothing():
     on = SpareStage(clouds=frozenset())
-    assert on.run().machines == ()
+    assert machines_of(on.run()) == ()
     assert on.said("Stalled") == ("True", "NoAccess", "tier spot: the settings of the server have no [aws]")
 
 
@@ -239,11 +240,11 @@ def test_a_type_that_the_tier_has_lost_is_named():
 
 def test_a_large_target_is_reached_in_steps():
     on = SpareStage({"targetCount": 25})
-    assert [len(on.run().machines), len(on.run().machines)] == [10, 0]
+    assert [len(machines_of(on.run())), len(machines_of(on.run()))] == [10, 0]
     on.boot_all()
-    assert len(on.run().machines) == 10
+    assert len(machines_of(on.run())) == 10
     on.boot_all()
-    assert len(on.run().machines) == 5
+    assert len(machines_of(on.run())) == 5
 
 
 @pytest.mark.req("F224", "F232")
@@ -253,11 +254,11 @@ def test_only_the_fields_that_were_changed_are_written_to_live_spares():
     tag = {"warmFor": ["mine"], "reservedFor": [], "exclusive": False}
     on.add(name, **{**on.nodes[name].document, "spare": tag})
     on.boot(name)
-    assert on.run().spares == ()
+    assert spares_of(on.run()) == ()
     on.spec = {"targetCount": 1, "reservedFor": ["encode"]}
-    assert on.run().spares == (TagSpare(name, {"reservedFor": ["encode"]}),)
+    assert spares_of(on.run()) == (TagSpare(name, {"reservedFor": ["encode"]}),)
     assert on.nodes[name].spec.spare.warm_for == ("mine",)
-    assert on.run().spares == ()
+    assert spares_of(on.run()) == ()
 
 
 @pytest.mark.req("FA39")
@@ -270,7 +271,7 @@ def test_another_shape_is_for_new_spares_only():
     on.tier = {}
     on.spec = {"targetCount": 1}
     decision = on.run()
-    assert (decision.machines, decision.drains, decision.spares) == ((), (), ())
+    assert (machines_of(decision), drains_of(decision), spares_of(decision)) == ((), (), ())
     assert [(one.field, one.before["instanceType"]) for one in on.status.last_diff] == [("shape", "big")]
 
 
@@ -301,11 +302,11 @@ def test_a_deleted_spare_pool_ends_its_spares_and_leaves_those_alone_that_took_a
     on.add("rack-1", pool="cloud", spare={})
     on.deleted = True
     decision = on.run()
-    assert {drain.node for drain in decision.drains} == {cordoned, idle}
-    assert decision.spares == (TagSpare("rack-1", None),)
+    assert {drain.node for drain in drains_of(decision)} == {cordoned, idle}
+    assert spares_of(decision) == (TagSpare("rack-1", None),)
     assert decision.finalizers == ("rmctl/spares",)
     assert on.said() == ("False", "Deleting", f"waits for the end of {cordoned}, {idle}")
-    assert on.run().drains == ()
+    assert drains_of(on.run()) == ()
     on.remove(cordoned)
     on.remove(idle)
     assert on.run().finalizers == ()
@@ -318,6 +319,6 @@ def test_a_spare_pool_is_reconciled_once_a_minute():
 
 def test_a_tier_without_a_machine_launches_no_spares():
     on = SpareStage(tier={"machine": None})
-    assert on.run().machines == ()
+    assert machines_of(on.run()) == ()
     message = "tier spot of pool cloud launches nothing: machine.image is not set"
     assert on.said("Stalled") == ("True", "NoElasticTier", message)

@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 
 from benchmarks.one_thread import OneThread
+from rmctl.controllers.fleet import waiting_line
+from rmctl.controllers.fleet.waker import FEW_FAILED, FEW_WOKEN, MOST_FAILED, MOST_WOKEN, WIDE_SECONDS
 from rmctl.controllers.kinds.job import placement
-from rmctl.controllers.runtime import waiting_line
 from rmctl.controllers.runtime.passes import GATHER_SECONDS
-from rmctl.controllers.runtime.waker import FEW_FAILED, FEW_WOKEN, MOST_FAILED, MOST_WOKEN, WIDE_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue, resources

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from benchmarks.cycle import Instant, OneEffect
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.names import Ref
 from rmctl.store import effects, queue, resources
@@ -39,8 +40,10 @@ class Cycle:
         self.store.write(lambda tx: [queue.remove(tx, key) for key in KEYS])
         fleet = Fleet(self.store)
         fleet.hydrate()
-        self._passes = Passes(self.store, fleet, clock, {"pool": OneEffect()}, started_at=1000.0)
-        self._workers = EffectWorkers(self.store, fleet, clock, Instant(), workers=16, started_at=1000.0)
+        self._passes = Passes(self.store, FleetDomain(fleet, clock), clock, {"pool": OneEffect()}, started_at=1000.0)
+        self._workers = EffectWorkers(
+            self.store, FleetDomain(fleet, clock), clock, Instant(), workers=16, started_at=1000.0
+        )
         self._passes.start()
         self._workers.start()
 

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime import outcomes
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
@@ -67,7 +68,7 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     store = Store.open(tmp_path, clock)
     fleet = Fleet(store)
     fleet.hydrate()
-    passes = Passes(store, fleet, clock, {"pool": FailsForOne()}, together=1, started_at=1000.0)
+    passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": FailsForOne()}, together=1, started_at=1000.0)
     yield SimpleNamespace(clock=clock, store=store, fleet=fleet, passes=passes)
     store.close()
 
@@ -124,7 +125,7 @@ def test_passes_go_on_after_a_transaction_in_which_none_could_run(house: Any, mo
 def test_an_effect_whose_owner_cannot_be_read_is_left_alone_until_it_can(house: Any) -> None:
     """Whether it is still wanted cannot be told, and no worker dies of the question."""
     driver = Driver()
-    workers = EffectWorkers(house.store, house.fleet, house.clock, driver, started_at=1000.0)
+    workers = EffectWorkers(house.store, FleetDomain(house.fleet, house.clock), house.clock, driver, started_at=1000.0)
     made = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     house.store.write(lambda tx: effects.record(tx, made, START))
 
@@ -149,7 +150,7 @@ def test_an_effect_that_asks_for_something_else_than_it_was_recorded_with_is_nev
     house: Any, request_: str
 ) -> None:
     driver = Driver()
-    workers = EffectWorkers(house.store, house.fleet, house.clock, driver, started_at=1000.0)
+    workers = EffectWorkers(house.store, FleetDomain(house.fleet, house.clock), house.clock, driver, started_at=1000.0)
     made = house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     house.store.write(lambda tx: effects.record(tx, made, START))
     house.store.write(lambda tx: tx.write(effect_table.update().values(request=request_)))

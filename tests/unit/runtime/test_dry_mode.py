@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.records.effect import Absent, Applied, Effect, EffectRecord

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.runtime.silence import SilenceBaseline
+from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from tests.support.fake_environment import Clocked
 
 
@@ -21,7 +21,7 @@ class Watched(Clocked):
 
 def test_a_clock_that_drifts_counts_from_the_start():
     clock = Watched(1000.0)
-    epoch = SilenceBaseline(clock, 1000.0)
+    epoch = ClockEpoch(clock, 1000.0)
     seen = []
     for _ in range(100):
         clock.go(10.0, jump=0.05)
@@ -31,7 +31,7 @@ def test_a_clock_that_drifts_counts_from_the_start():
 
 def test_a_clock_that_is_set_counts_from_then():
     clock = Watched(1000.0)
-    epoch = SilenceBaseline(clock, 1000.0)
+    epoch = ClockEpoch(clock, 1000.0)
     clock.go(10.0, jump=3600.0)
     assert epoch.since() == 4610.0
     clock.go(10.0)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.waker import MOST_WOKEN, Waker, wake
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.fleet.waker import MOST_WOKEN, Waker, wake
 from rmctl.placement import Spare
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeStatus, SpareStatus

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.one_thread import OneThread
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from tests.support.builders import a_bundle, a_job_entry

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rmctl.controllers.runtime.silence import SilenceBaseline, SilenceDetector
+from rmctl.controllers.fleet.silence import SilenceDetector
+from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.store import events, nodes, queue, resources
@@ -54,7 +55,7 @@ def room(tmp_path: Path):
     for name in ("node-a", "node-b"):
         store.write(partial(resources.create, ref=Ref("node", name), document={"pool": "local"}))
     store.write(lambda tx: [queue.remove(tx, Ref("node", name)) for name in ("node-a", "node-b")])
-    yield Room(clock, store, SilenceDetector(store, clock, SilenceBaseline(clock, clock.now())))
+    yield Room(clock, store, SilenceDetector(store, clock, ClockEpoch(clock, clock.now())))
     store.close()
 
 
@@ -134,7 +135,7 @@ def test_a_clock_that_is_set_back_hides_no_silence(room: Room) -> None:
 def test_every_silence_is_seen_by_the_first_look_at_it(tmp_path_factory, steps: list[tuple[float, str]]) -> None:
     clock = Watched()
     store = Store.open(tmp_path_factory.mktemp("hearing"), clock)
-    room = Room(clock, store, SilenceDetector(store, clock, SilenceBaseline(clock, clock.now())))
+    room = Room(clock, store, SilenceDetector(store, clock, ClockEpoch(clock, clock.now())))
     heard: dict[str, float] = {}
     told: set[str] = set()
     for seconds, what in steps:

@@ -9,8 +9,9 @@ import pytest
 from benchmarks.one_thread import OneThread, Stepped
 from rmctl.api.http.explain.why import why
 from rmctl.api.http.problems import translate
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import BULK_EVERY, GATHER_SECONDS, IN_A_ROW, Passes
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
@@ -81,7 +82,9 @@ def test_the_next_server_finishes_it(server, tmp_path):
     with closing(Store.open(tmp_path, clock)) as store:
         fleet = Fleet(store)
         fleet.hydrate()
-        Passes(store, fleet, clock, {one.kind: one for one in CONTROLLERS}, started_at=clock.time).start()
+        Passes(
+            store, FleetDomain(fleet, clock), clock, {one.kind: one for one in CONTROLLERS}, started_at=clock.time
+        ).start()
         for _ in range(2):
             store.write(lambda _tx: None)
         assert list(jobs(store).values()) == ["starting"] * BUNDLES

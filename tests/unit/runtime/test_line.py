@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.reader import SnapshotReader
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.resources.kinds.reservation import ReservationStatus
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
@@ -40,7 +40,7 @@ def line(store: Store, own: str) -> list[str]:
     fleet = Fleet(store)
     fleet.hydrate()
     with store.read() as tx:
-        return [one.name for one in SnapshotReader(tx, fleet, 0.0).line("local", ref(own))]
+        return [one.name for one in FleetReader(tx, fleet, 0.0).line("local", ref(own))]
 
 
 @pytest.mark.req("P14")

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.decision import Decision
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
@@ -55,7 +56,7 @@ def test_losing_the_connection_at_any_call_logs_no_error_and_repeats_nothing(tmp
     with closing(postgres.open_store(postgres.emptied(), tmp_path, clock)) as store, store.publishing:
         fleet = Fleet(store)
         fleet.hydrate()
-        passes = Passes(store, fleet, clock, {"pool": Controller()}, started_at=clock.now())
+        passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": Controller()}, started_at=clock.now())
 
         def reconcile(tx) -> None:
             tx.buffer.deferring &= deferring

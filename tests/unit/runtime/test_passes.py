@@ -10,12 +10,14 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
+from rmctl.controllers.fleet.changes import Release, Reserve, Room
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.commit import commit
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, Release, Reserve, Room
+from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.outcomes import Outcomes, Steps
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -47,7 +49,7 @@ class Scripted:
         self.decision: Callable[[Pool, Facts], Decision] = lambda _r, _f: Decision(READY)
         self.seen: list[Facts] = []
 
-    def observe(self, resource: Pool, reader: Reader) -> None:
+    def observe(self, resource: Pool, reader: FleetReader) -> None:
         return None
 
     def decide(self, resource: Pool, view: None, facts: Facts) -> Decision:
@@ -91,9 +93,9 @@ def world(tmp_path: Path):
     fleet = Fleet(store)
     fleet.hydrate()
     controller = Scripted()
-    passes = Passes(store, fleet, clock, {"pool": controller}, started_at=1000.0)
+    passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": controller}, started_at=1000.0)
     driver = Driver(store)
-    workers = EffectWorkers(store, fleet, clock, driver, started_at=1000.0)
+    workers = EffectWorkers(store, FleetDomain(fleet, clock), clock, driver, started_at=1000.0)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     yield SimpleNamespace(
         clock=clock, store=store, fleet=fleet, controller=controller, passes=passes, driver=driver, workers=workers
@@ -343,7 +345,14 @@ def test_what_a_pass_makes_due_follows_in_the_same_commit(world) -> None:
     world.controller.decision = lambda pool, _f: Decision(READY, wake=others if pool.ref == POOL else ())
     world.store.write(lambda tx: [resources.create(tx, ref, a_pool()) for ref in others])
     world.store.write(lambda tx: [queue.remove(tx, ref) for ref in (POOL, *others)])
-    passes = Passes(world.store, world.fleet, Standing(), {"pool": world.controller}, together=3, started_at=1000.0)
+    passes = Passes(
+        world.store,
+        FleetDomain(world.fleet, Standing()),
+        Standing(),
+        {"pool": world.controller},
+        together=3,
+        started_at=1000.0,
+    )
     world.store.add_commit_hook(passes)
     before = world.store.writer.commits
     world.store.write(lambda tx: queue.enqueue(tx, POOL))
@@ -383,7 +392,7 @@ def test_room_and_releases_reach_the_fleet_view_with_the_commit(world) -> None:
     claimed = Allocation("a", "u", Ref("job", "b.primary.w", "default"), "i", "local", "n", 400)
     decisions = iter(
         [
-            Decision(READY, rooms=(Room("n", "local", {"vcpu": (1000, 1000)}),), claims=(Reserve(claimed),)),
+            Decision(READY, changes=(Room("n", "local", {"vcpu": (1000, 1000)}),), claims=(Reserve(claimed),)),
             Decision(READY, claims=(Release("a"),)),
         ]
     )
@@ -452,7 +461,9 @@ def test_an_observation_holds_no_snapshot_while_it_waits_for_its_provider(world)
     world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
     world.clock.time += effects.LEASE_SECONDS
     (held,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
-    EffectWorkers(world.store, world.fleet, world.clock, Slow(world.store), started_at=1000.0).run(held)
+    EffectWorkers(
+        world.store, FleetDomain(world.fleet, world.clock), world.clock, Slow(world.store), started_at=1000.0
+    ).run(held)
     assert (effect(world).state, effect(world).error) == ("applied", None)
 
 

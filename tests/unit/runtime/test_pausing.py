@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -59,7 +60,9 @@ class House:
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.controllers = {kind: Content(kind) for kind in ("pool", "node", "bundle", "job")}
-        self.passes = Passes(self.store, fleet, self.clock, self.controllers, started_at=1000.0)
+        self.passes = Passes(
+            self.store, FleetDomain(fleet, self.clock), self.clock, self.controllers, started_at=1000.0
+        )
         self.store.write(self._fill)
         self.settle()
 
@@ -187,7 +190,7 @@ class Idle:
 def test_a_hold_keeps_effects_from_being_taken(house: House) -> None:
     fleet = Fleet(house.store)
     fleet.hydrate()
-    workers = EffectWorkers(house.store, fleet, house.clock, Idle(), started_at=1000.0)
+    workers = EffectWorkers(house.store, FleetDomain(fleet, house.clock), house.clock, Idle(), started_at=1000.0)
     effect = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
     house.store.write(lambda tx: effects.record(tx, resources.get(tx, JOB), effect))
     house.store.write(lambda tx: pauses.hold_effects(tx, "a storm", "ana"))

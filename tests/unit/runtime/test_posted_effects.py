@@ -8,8 +8,9 @@ from typing import Any, ClassVar
 
 import pytest
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.effects import LONGEST_SECONDS, EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Absent, Answer, Applied, Effect, EffectRecord, Unknown
 from rmctl.store import effects, resources
@@ -56,7 +57,9 @@ class Post:
         self.store = Store.open(folder, self.clock)
         fleet = Fleet(self.store)
         fleet.hydrate()
-        self.workers = EffectWorkers(self.store, fleet, self.clock, self.driver, workers=1, started_at=1000.0)
+        self.workers = EffectWorkers(
+            self.store, FleetDomain(fleet, self.clock), self.clock, self.driver, workers=1, started_at=1000.0
+        )
         self.workers.start()
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
         self.store.write(self._order)

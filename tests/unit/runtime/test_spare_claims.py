@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from rmctl.controllers.runtime.decision import Decision, Release, RequestDrain, Reserve, TagSpare, Unconsumed
-from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.fleet.changes import Release, RequestDrain, Reserve, TagSpare, Unconsumed
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.runtime.decision import Decision
 from rmctl.placement import Spare
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -17,6 +18,7 @@ from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.moving import machines
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.decisions import machines_of
 from tests.support.fake_environment import Clocked
 from tests.support.queue_keys import commit_decision
 from tests.support.spare_stage import SpareStage
@@ -52,7 +54,7 @@ def test_an_ordered_spare_is_one_for_placement_at_once(store):
     stage = SpareStage({"targetCount": 1, "reservedFor": ["encode"], "exclusive": True})
     fleet = Fleet(store)
     fleet.hydrate()
-    (machine,) = stage.run().machines
+    (machine,) = machines_of(stage.run())
     store.write(lambda tx: machines.order(tx, machine))
     assert fleet.view.node(machine.node).spare == Spare(("encode",), exclusive=True, consumed=False)
 
@@ -69,7 +71,7 @@ def test_a_spare_is_taken_for_good_also_by_a_claim_that_no_pass_has_seen(store):
 
 @pytest.mark.req("F229")
 def test_a_spare_that_was_taken_meanwhile_is_not_ended(store):
-    ending = Decision(drains=(RequestDrain("m1", {}),), guards=(Unconsumed("m1"),))
+    ending = Decision(changes=(RequestDrain("m1", {}),), guards=(Unconsumed("m1"),))
     decide(store, Decision(claims=(Reserve(CLAIM),)))
     with pytest.raises(InsufficientCapacity):
         decide(store, ending)
@@ -82,9 +84,9 @@ def test_a_spare_that_was_taken_meanwhile_is_not_ended(store):
 
 @pytest.mark.req("F232")
 def test_only_the_given_fields_of_a_spare_are_changed(store):
-    decide(store, Decision(spares=(TagSpare("m1", {"warmFor": ["mux"]}),)))
+    decide(store, Decision(changes=(TagSpare("m1", {"warmFor": ["mux"]}),)))
     assert node(store).document["spare"] == {"warmFor": ["mux"], "reservedFor": ["encode"]}
-    decide(store, Decision(spares=(TagSpare("m1", None),)))
+    decide(store, Decision(changes=(TagSpare("m1", None),)))
     assert "spare" not in node(store).document
-    decide(store, Decision(spares=(TagSpare("m1", {"warmFor": ["mux"]}),)))
+    decide(store, Decision(changes=(TagSpare("m1", {"warmFor": ["mux"]}),)))
     assert "spare" not in node(store).document

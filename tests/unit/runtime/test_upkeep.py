@@ -9,8 +9,8 @@ from typing import NamedTuple
 import pytest
 import structlog
 
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Deferred, Effect

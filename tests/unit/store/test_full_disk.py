@@ -10,9 +10,9 @@ from random import Random
 import pytest
 from sqlalchemy import text
 
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.errors import Full

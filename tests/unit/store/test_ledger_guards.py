@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.placement import Amounts, Request
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import accepts_some_tenant, schedulable

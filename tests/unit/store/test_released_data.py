@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store import diagnosis, effects, nodes, queue, resources

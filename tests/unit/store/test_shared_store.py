@@ -10,8 +10,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
@@ -209,7 +210,7 @@ def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(
     (key,) = a.write(lambda tx: queue.claim(tx, limit=1, token=clock.token, backoff=float))
     outlive(other, clock)
     sleeper.renew()
-    EffectWorkers(a, Fleet(a), clock, Driver(), started_at=0, membership=sleeper).run(old)
+    EffectWorkers(a, FleetDomain(Fleet(a), clock), clock, Driver(), started_at=0, membership=sleeper).run(old)
     with pytest.raises(ClaimLost):
         a.write(lambda tx: queue.settle(tx, key))
     assert (calls, len(claim(b, clock)), b.write(lambda tx: nodes.facts(tx, "box").connected)) == ([], 1, False)

@@ -15,7 +15,8 @@ from structlog.testing import capture_logs
 
 from benchmarks.cycle import OneEffect
 from benchmarks.one_thread import Stepped
-from rmctl.controllers.runtime.fleet import Fleet
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
@@ -255,7 +256,7 @@ def test_a_pass_that_loses_its_connection_is_not_a_failed_pass(tmp_path, losses)
     ):
         fleet = Fleet(store)
         fleet.hydrate()
-        Passes(store, fleet, clock, {"pool": Losing()}, started_at=clock.time).start()
+        Passes(store, FleetDomain(fleet, clock), clock, {"pool": Losing()}, started_at=clock.time).start()
         store.write(lambda tx: resources.create(tx, POOL, a_pool()))
         clock.time += 10
         store.write(lambda _tx: None)

@@ -10,10 +10,10 @@ import httpx
 import pytest
 
 from rmctl.controllers.expansion import expand
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import preview
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import Clock, Deferral, JobStatus, Permit
 from rmctl.resources.kinds.node import NodeStatus

@@ -9,10 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from rmctl.controllers.fleet.pool_nodes import PoolNodes
+from rmctl.controllers.fleet.problems import Problems
+from rmctl.controllers.fleet.waiting_line import Waiting, WaitingLine
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
-from rmctl.controllers.runtime.pool_nodes import PoolNodes
-from rmctl.controllers.runtime.problems import Problems
-from rmctl.controllers.runtime.waiting_line import Waiting, WaitingLine
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.placement.filters import DEDICATED, UNUSABLE, accepts_some_tenant
 from rmctl.placement.services import Service

@@ -6,15 +6,16 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.silence import SilenceDetector
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.passes import TOGETHER, Passes
-from rmctl.controllers.runtime.silence import SilenceDetector
 from rmctl.store import effects, nodes, pauses, queue
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
@@ -53,9 +54,10 @@ class Manager:
         self._dry = dry
         self.started_at = environment.now()
         self.fleet = Fleet(store, scheduling)
+        domain = FleetDomain(self.fleet, environment)
         self.passes = Passes(
             store,
-            self.fleet,
+            domain,
             environment,
             controllers,
             together=together,
@@ -65,7 +67,7 @@ class Manager:
         self.effects = tuple(
             EffectWorkers(
                 store,
-                self.fleet,
+                domain,
                 environment,
                 driver,
                 workers=effect_workers,

@@ -6,8 +6,8 @@ import math
 from collections import deque
 from collections.abc import Container
 
-from rmctl.controllers.runtime.fleet import Fleet
-from rmctl.controllers.runtime.waiting_line import Turn, WaitingLine
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.fleet.waiting_line import Turn, WaitingLine
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
@@ -92,6 +92,10 @@ class Waker:
         self._owed: set[str] = set()
         """Pools whose last round was narrow."""
         self._next_wide: dict[str, float] = {}
+
+    @property
+    def due_at(self) -> float:
+        return -math.inf if self._fleet.gained else min(self.gauges_at, self.widens_at)
 
     def start_timer(self) -> bool:
         """Plan an update of figures if some have changed. Returns whether it is new."""

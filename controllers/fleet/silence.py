@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 import structlog
 
+from rmctl.controllers.runtime.clock_changes import ClockChange, ClockEpoch
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import Ref
@@ -20,40 +20,7 @@ from rmctl.store.errors import Failed
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.clock")
-JUMP_SECONDS = 1.0
-"""If the wall clock moves this much against the monotonic clock, it was set; less is drift."""
 CHECK_SECONDS = 1.0
-
-
-class ClockChange(NamedTuple):
-    """The wall clock was set at `at`, by the new clock in unix seconds; it was moved `seconds` forward or back."""
-
-    at: float
-    seconds: float
-
-
-class SilenceBaseline:
-    """The instant from which the silence of nodes is counted: the start of the server, or the last clock change.
-
-    A wall clock that jumps ahead would otherwise make every node look silent.
-    """
-
-    def __init__(self, environment: Environment, started_at: float) -> None:
-        self._environment = environment
-        self._since = started_at
-        self.change: ClockChange | None = None
-        """The last change of the clock since the start of the server."""
-        self._offset = environment.now() - environment.monotonic()
-
-    def since(self) -> float:
-        """Unix seconds."""
-        now = self._environment.now()
-        offset = now - self._environment.monotonic()
-        if abs(offset - self._offset) > JUMP_SECONDS:
-            self._since = now
-            self.change = ClockChange(now, offset - self._offset)
-        self._offset = offset
-        return self._since
 
 
 class SilenceDetector:
@@ -62,7 +29,7 @@ class SilenceDetector:
     A node that it misses is found by the node's own periodic pass.
     """
 
-    def __init__(self, store: Store, environment: Environment, epoch: SilenceBaseline) -> None:
+    def __init__(self, store: Store, environment: Environment, epoch: ClockEpoch) -> None:
         self._store = store
         self._environment = environment
         self._epoch = epoch

@@ -1,0 +1,36 @@
+"""The changes of a decision, by type."""
+
+from rmctl.controllers.fleet.changes import AddNode, Avoid, Block, CancelDrain, RequestDrain, Room, TagSpare, Unblock
+from rmctl.controllers.runtime.decision import Label
+
+
+def _changes(decision, *types):
+    return tuple(change for change in decision.changes if isinstance(change, types))
+
+
+def rooms_of(decision):
+    return _changes(decision, Room)
+
+
+def blocks_of(decision):
+    return _changes(decision, Block, Unblock)
+
+
+def labels_of(decision):
+    return _changes(decision, Label)
+
+
+def spares_of(decision):
+    return _changes(decision, TagSpare)
+
+
+def drains_of(decision):
+    return _changes(decision, RequestDrain, CancelDrain)
+
+
+def machines_of(decision):
+    return tuple(change.machine for change in _changes(decision, AddNode))
+
+
+def sold_out_of(decision):
+    return tuple(change.place for change in _changes(decision, Avoid))
