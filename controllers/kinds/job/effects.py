@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Literal
 
 from rmctl.controllers.kinds.job import instances, ready_lists
+from rmctl.controllers.providers.agent_commands import StartRequest
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
@@ -19,29 +20,6 @@ PROVIDER = "agents"
 STOP = "StopJob"
 PULL = "PullImage"
 HANDOVER = {"pause": "PauseOutput", "apply": "ApplyPosition", "resume": "ResumeOutput"}
-PLACEMENT_FIELDS = {
-    "active",
-    "restarted_at",
-    "start_date_time",
-    "schedule",
-    "on_launch",
-    "override_reservation",
-    "priority",
-    "forbid",
-    "same_az",
-    "co_locate_with",
-    "separate_from",
-    "exclusive",
-    "single_use",
-    "run_to_completion",
-    "images",
-    "node",
-    "peers",
-    "placing_stopped",
-    "history_generation",
-    "image_digest",
-}
-"""Fields of a job's spec that are not sent to the agent as part of it. Most matter only to placement."""
 
 
 def start(
@@ -55,24 +33,28 @@ def start(
     takes_over: bool = False,
     status: JobStatus | None = None,
 ) -> Effect:
-    """The order to start one instance. It names secrets by name and key, without their values.
-
-    `key` is the instance key, by default the role. `takes_over`: the instance takes over the output of another one.
-    `status` is that of the present pass, by default the stored one.
-    """
-    order = _order(job, instance, devices, gpu_index, key, takes_over=takes_over)
+    """`key` is the instance key, by default the role. `status` is this reconcile's, by default the stored one."""
     status = status or job.status
-    if status.next_node == node:
-        order["pulled"] = True
-    if (digest := job.spec.image_digest or status.image_digest) is not None:
-        order["imageDigest"] = digest
-    values = reference_values(job.spec.peers)
-    order |= filled_values(job.spec) | ready_lists.request_fields(job.spec)
-    if status.schedule is not None and status.schedule.run is not None:
-        order["runTime"] = values[RUN_TIME] = rfc3339(status.schedule.run.time)
-    if values:
-        order["spec"] = with_values(order["spec"], values)
-    return Effect("StartJob", instance.start_key, PROVIDER, order, target=node)
+    run = None if status.schedule is None else status.schedule.run
+    request = StartRequest(
+        project=job.project,
+        job=job.name,
+        job_uid=job.uid,
+        instance=str(instance),
+        instance_key=key or job.spec.role,
+        attempt=instance.attempt,
+        spec=job.spec,
+        devices=devices,
+        gpu_index=gpu_index,
+        takes_over=takes_over,
+        pulled=status.next_node == node,
+        image_digest=job.spec.image_digest or status.image_digest or "",
+        run_time="" if run is None else rfc3339(run.time),
+    )
+    document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)
+    if values := reference_values(job.spec.peers) | ({} if run is None else {RUN_TIME: request.run_time}):
+        document["spec"] = with_values(document["spec"], values)
+    return Effect("StartJob", instance.start_key, PROVIDER, document, target=node)
 
 
 def prepare(start: Effect, instance: instances.InstanceId) -> Effect:
@@ -140,24 +122,3 @@ def hand_over(
 
 def _about(job: Job, instance: str) -> Document:
     return {"project": job.project, "job": job.name, "jobUid": job.uid, "instance": instance}
-
-
-def _order(
-    job: Job,
-    instance: instances.InstanceId,
-    devices: tuple[str, ...],
-    gpu_index: int | None,
-    key: str,
-    *,
-    takes_over: bool,
-) -> Document:
-    """Without the fields for placement, so that a change of them does not change the request."""
-    return {
-        **({"devices": list(devices)} if devices else {}),
-        **({"gpuIndex": gpu_index} if gpu_index is not None else {}),
-        **({"takesOver": True} if takes_over else {}),
-        **_about(job, str(instance)),
-        "instanceKey": key or job.spec.role,
-        "attempt": instance.attempt,
-        "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude=PLACEMENT_FIELDS),
-    }
