@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from rmctl.placement import wording
 from rmctl.placement.claims import devices_on
@@ -36,6 +36,12 @@ def refusal(request: Request, node: NodeView, context: PlanContext) -> Rejection
 def refusals(request: Request, node: NodeView, context: PlanContext) -> tuple[Rejection, ...]:
     """All filters that refuse this node; the first one is counted. Plugins see only nodes that all others keep."""
     return tuple(_rejections(request, node, context))
+
+
+def may_host(request: Request, node: NodeView) -> bool:
+    """A quick test with the filters that need no context. False means that the node is certain to be refused."""
+    node, unused = node.over(request), cast("PlanContext", None)
+    return all(rule(request, node, unused) is None for rule in (pin, schedulable, reserved, labels, fits, ports))
 
 
 def _rejections(request: Request, node: NodeView, context: PlanContext) -> Iterator[Rejection]:

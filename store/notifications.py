@@ -118,6 +118,14 @@ class CatalogChanged:
 
 
 @dataclass(slots=True)
+class JobOutranked:
+    """A pending job has found a node, and left it to the jobs ahead of it."""
+
+    pool: str
+    uid: str
+
+
+@dataclass(slots=True)
 class EffectFinished:
     """An attempt of an effect was answered; `code` is empty if the answer has none."""
 

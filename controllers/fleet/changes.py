@@ -20,6 +20,7 @@ from rmctl.store.capacity import device_bookings, ledger, move_slots, preemption
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.moving import drains, machines, spares
+from rmctl.store.notifications import JobOutranked
 
 
 @dataclass(frozen=True)
@@ -237,3 +238,13 @@ class Avoid:
 
     def apply(self, tx: Tx, _owner: Resource[Any, Any]) -> None:
         machines.avoid(tx, self.place)
+
+
+@dataclass(frozen=True)
+class AwaitOffer:
+    """Ask the pool's backlog to enqueue this job once the jobs ahead of it have been tried."""
+
+    pool: str
+
+    def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
+        tx.notify(JobOutranked(self.pool, owner.uid))

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import math
+
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.fleet.waker import Waker
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import Ref
+from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
+
+TOTALS_DEBOUNCE_SECONDS = 0.5
+BUSY_EXTRA_SECONDS = 4.5
+"""Added during a large apply: the more nodes and claims there are, the more a refresh costs."""
 
 
 class FleetDomain:
     def __init__(self, fleet: Fleet, environment: Environment) -> None:
         self._fleet = fleet
-        self.trigger = Waker(fleet, environment)
+        self.trigger = FleetTrigger(fleet, environment)
 
     @property
     def max_attempts(self) -> int:
@@ -24,3 +31,51 @@ class FleetDomain:
 
     def seen(self) -> Document:
         return self._fleet.seen()
+
+
+class FleetTrigger:
+    """Drives the offers of each pool's backlog, and the refresh of totals."""
+
+    def __init__(self, fleet: Fleet, environment: Environment) -> None:
+        self._fleet = fleet
+        self._totals = TotalsRefresh(fleet, environment)
+
+    @property
+    def due_at(self) -> float:
+        backlogs = list(self._fleet.backlogs.values())  # a copy, since the dispatcher asks without the writer's lock
+        return -math.inf if any(backlog.is_ready for backlog in backlogs) else self._totals.due_at
+
+    def start_timer(self) -> bool:
+        return self._totals.start_timer()
+
+    def run(self, tx: Tx, *, busy: bool) -> None:
+        self.advance(tx)
+        self._totals.run(tx, busy=busy)
+
+    def advance(self, tx: Tx) -> None:
+        for backlog in list(self._fleet.backlogs.values()):
+            backlog.offer(tx)
+
+
+class TotalsRefresh:
+    """Enqueues the pools and nodes whose totals have changed after a delay, to save a reconcile per claim."""
+
+    def __init__(self, fleet: Fleet, environment: Environment) -> None:
+        self._fleet = fleet
+        self._environment = environment
+        self.due_at = math.inf
+
+    def start_timer(self) -> bool:
+        if self.due_at < math.inf or not self._fleet.touched:
+            return False
+        self.due_at = self._environment.monotonic() + TOTALS_DEBOUNCE_SECONDS
+        return True
+
+    def run(self, tx: Tx, *, busy: bool) -> None:
+        if self.due_at + busy * BUSY_EXTRA_SECONDS > self._environment.monotonic():
+            return
+        for kind, name in sorted(self._fleet.touched):
+            if resources.contains(tx, ref := Ref(kind, name)):
+                queue.enqueue(tx, ref)
+        self._fleet.touched.clear()
+        self.due_at = math.inf

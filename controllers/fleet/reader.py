@@ -99,7 +99,11 @@ class FleetReader(Reader):
 
     def waiting_jobs(self, pool: str) -> int:
         """Jobs of the pool that wait for a place."""
-        return self._fleet.waiting(pool).job_count
+        return self._fleet.backlog(pool).job_count
+
+    def is_outranked(self, job: Job) -> bool:
+        """Whether a pending job ahead of this one may fit. Previews ignore the backlog."""
+        return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid)
 
     def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
         """Open nodes whose agents have not connected since the server started, and whether those are all open nodes."""

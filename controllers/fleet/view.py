@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from rmctl.controllers.fleet.backlog import Backlog, Pending
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.problems import Problems
-from rmctl.controllers.fleet.waiting_line import Waiting, WaitingLine
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
 from rmctl.placement.filters import DEDICATED, UNUSABLE, accepts_some_tenant
@@ -33,6 +32,7 @@ from rmctl.store.notifications import (
     BlocksChanged,
     CatalogChanged,
     DevicesSet,
+    JobOutranked,
     NodeReported,
     Released,
     Reserved,
@@ -44,7 +44,7 @@ from rmctl.store.store import Store
 
 FOLLOWED = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
-) | {CatalogChanged}
+) | {CatalogChanged, JobOutranked}
 """The notes that change the view."""
 
 
@@ -79,15 +79,14 @@ class Fleet:
         """By pool, the tier of nodes without one."""
         self._revision = 0
         self._placements = 0
-        self._waiting: dict[str, WaitingLine] = defaultdict(WaitingLine)
+        self.backlogs: dict[str, Backlog] = {}
+        """By pool."""
         self._services: dict[str, tuple[NodeServiceSpec, Needs]] = {}
         """By name, the node services whose pass has found out what they need."""
         self._preempting: dict[str, Reservation] = {}
         """By uid, the reservations that ask others to make room for them."""
-        self.gained: set[str] = set()
-        """Pools that have gained capacity since the waker last emptied the set."""
         self.touched: set[tuple[str, str]] = set()
-        """Pools and nodes, as (kind, name), whose figures have changed since the waker last emptied the set."""
+        """Pools and nodes, as (kind, name), whose totals have changed since their last refresh."""
 
     def hydrate(self) -> None:
         """Load the whole store once, then follow its writes."""
@@ -129,9 +128,11 @@ class Fleet:
         """The state of the view for a replay: the newest revision and placement entry that it shows."""
         return {"revision": self._revision, "placements": self._placements}
 
-    def waiting(self, pool: str) -> WaitingLine:
-        """Jobs and reservations that wait for a place, by priority, then age."""
-        return self._waiting.get(pool) or WaitingLine()
+    def backlog(self, pool: str) -> Backlog:
+        if pool not in self.backlogs:
+            refuses = any(plugin.filters or plugin.pickers or plugin.admit for plugin in self.scheduling.plugins)
+            self.backlogs[pool] = Backlog(self.view, by_name=refuses)
+        return self.backlogs[pool]
 
     def scratch(self) -> FleetView:
         """A copy of the view as it is now."""
@@ -140,7 +141,7 @@ class Fleet:
 
     def line(self, pool: str) -> tuple[Reservation, ...]:
         """Reservations of the pool that wait, the oldest first."""
-        found = [one for one in self.waiting(pool) if isinstance(one, Reservation)]
+        found = [one for one in self.backlog(pool) if isinstance(one, Reservation)]
         return tuple(
             sorted(found, key=lambda one: (one.status.waiting_since or one.created_at, one.created_at, one.uid))
         )
@@ -172,8 +173,11 @@ class Fleet:
         for job in (*resource_rows.list_pending_jobs(tx), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._job(job)
+        for backlog in self.backlogs.values():
+            backlog.unblock()
 
     def follow(self, notes: Sequence[object]) -> None:
+        released = []
         for note in [note for note in notes if type(note) in FOLLOWED]:
             match note:
                 case ResourceWritten(resource=resource):
@@ -192,7 +196,7 @@ class Fleet:
                     self._placements = max(self._placements, note.number)
                     self.view.drop_claim(allocation.id)
                     self._touch(allocation)
-                    self.gained.add(allocation.pool)
+                    released.append(allocation)
                 case RoomSet(node=name, room=room):
                     self._rooms[name] = room
                     self._show(name)
@@ -210,10 +214,13 @@ class Fleet:
                     self._unheard.discard(facts.node)
                     self._show(facts.node)
                 case CatalogChanged(pool=pool):
-                    self.gained.add(pool)
+                    self.backlog(pool).unblock()
+                case JobOutranked(pool=pool, uid=uid):
+                    self.backlog(pool).defer(uid)
                 case _:
                     pass
-        self.gained -= {pool for pool in self.gained if not self._waiting.get(pool)}
+        for allocation in released:  # last, so that it also counts for a job that these notes have made pending
+            self.backlog(allocation.pool).unblock(allocation)
 
     def _written(self, resource: Any) -> None:
         match resource:
@@ -236,7 +243,7 @@ class Fleet:
             self._tiers[pool.name] = {tier.name: tier.kind for tier in pool.spec.tiers}
             fixed = pool.spec.fixed_tier
             self._homes[pool.name] = "" if fixed is None else fixed.name
-            self.gained.add(pool.name)
+            self.backlog(pool.name).unblock()
             for node in self.nodes.list_all(pool.name):
                 self.touched.add(("node", node.name))
                 self._show(node.name)
@@ -251,14 +258,17 @@ class Fleet:
         else:
             return
         self.view.put_services(service_of(name, spec, needs) for name, (spec, needs) in sorted(self._services.items()))
-        self.gained |= {pool for pool in self._pools if service.spec.pool in (None, pool)}
+        for pool in self._pools if service.spec.pool is None else (service.spec.pool,):
+            self.backlog(pool).unblock()
 
-    def _job(self, job: Waiting) -> None:
-        for waiting in self._waiting.values():
-            waiting.drop(job.uid)
+    def _job(self, job: Pending) -> None:
         placed = job.status.node if isinstance(job, Job) else job.status.allocations
-        if job.status.phase == "pending" and not job.deleting and not placed:
-            self._waiting[job.spec.pool].put(job)
+        own = self.backlog(job.spec.pool) if job.status.phase == "pending" and not (job.deleting or placed) else None
+        for backlog in list(self.backlogs.values()):
+            if backlog is own:
+                backlog.put(job)
+            else:
+                backlog.drop(job.uid)
         if isinstance(job, Reservation):
             self._preempting.pop(job.uid, None)
             if job.status.victims and not job.awaits_jobs and not job.deleting:
@@ -278,13 +288,13 @@ class Fleet:
                 self.view.remove_node(gone.name)
                 self.touched.add(("pool", gone.spec.pool))
                 if gone.spec.provider != "agent":  # another machine may be ordered instead
-                    self.gained.add(gone.spec.pool)
+                    self.backlog(gone.spec.pool).unblock()
             case Pool():
                 self._pools.pop(gone.name, None)
             case NodeService() if gone.name in self._services:
                 self._service(gone)
             case Job() | Reservation():
-                self.waiting(gone.spec.pool).drop(gone.uid)
+                self.backlog(gone.spec.pool).drop(gone.uid)
                 self._preempting.pop(gone.uid, None)
                 self.touched.add(("pool", gone.spec.pool))
             case _:
@@ -306,7 +316,7 @@ class Fleet:
             self.touched.add(("pool", node.spec.pool))
             opened = before is None or after is None or not less_open(before, after)
             if opened or (self._services and _is_usable(after) and not _is_usable(before)):
-                self.gained.add(node.spec.pool)
+                self.backlog(node.spec.pool).unblock()
 
     def _view_of(self, node: Node) -> NodeView:
         room = self._rooms.get(node.name, {})

@@ -186,7 +186,7 @@ class FinalChecks:
         read._load(tx)
         if kept.view != read.view:
             yield f"the fleet view differs from the store: {_difference(kept, read)}"
-        waiting = [sorted(jobs) for fleet in (kept, read) for jobs in ([j.uid for j in fleet.waiting("local")],)]
+        waiting = [sorted(jobs) for fleet in (kept, read) for jobs in ([j.uid for j in fleet.backlog("local")],)]
         if waiting[0] != waiting[1]:
             yield f"the fleet view has {waiting[0]} waiting, the store {waiting[1]}"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.fleet import waiting_line, waker
+from rmctl.controllers.fleet import backlog
 from rmctl.controllers.registry import CONTROLLERS
 from tests.simulation.profiles import PROFILES
 from tests.simulation.world import World
@@ -84,8 +84,6 @@ def test_every_kind_with_a_controller_is_touched_by_the_workload() -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + EACH))
-def test_the_promises_hold_if_three_waiting_jobs_are_a_long_line(monkeypatch, seed: int) -> None:
-    monkeypatch.setattr(waker, "MOST_WOKEN", 2)
-    monkeypatch.setattr(waker, "FEW_WOKEN", 1)
-    monkeypatch.setattr(waiting_line, "demand_of", lambda job: job.uid)
+def test_the_promises_hold_if_pending_jobs_are_replanned_only_by_offers(monkeypatch, seed: int) -> None:
+    monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
     World(seed, "crowded").run()

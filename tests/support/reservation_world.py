@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +9,6 @@ from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.fleet.waker import wake
 from rmctl.controllers.kinds.reservation.controller import ReservationController
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -24,6 +22,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import CHRONICLE
 from rmctl.store import events, queue, resources
 from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
@@ -131,11 +130,14 @@ class ReservationWorld:
         return reconcile_next(self.store, self._passes)
 
     def _wake(self) -> bool:
-        """Wake what waits for capacity, as the server's waker does."""
-        woken = [one.ref for one in self.fleet.waiting(POOL.name)] if self.fleet.gained else []
-        self.fleet.gained.clear()
-        self.store.write(partial(wake, jobs=woken, gauges=[]))
-        return bool(woken)
+        """Make the backlog's next offer, as the reconcile loop does. False if that has enqueued nothing."""
+
+        def offer(tx: Tx) -> bool:
+            self.fleet.backlog(POOL.name).offer(tx)
+            due = queue.next_due(tx)
+            return due is not None and due <= tx.now
+
+        return self.store.write(offer)
 
     def settle(self, seconds: float = 0.0) -> int:
         """Let time pass, wake every reservation, and run the passes that are due."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar
 
-from rmctl.controllers.fleet.changes import Release
+from rmctl.controllers.fleet.changes import AwaitOffer, Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
@@ -55,6 +55,8 @@ class JobController:
                 builder = step(builder)
         for step in CONVERGE:
             builder = step(builder)
+        if view.outranked and builder.reserved:
+            return Decision(changes=(AwaitOffer(resource.spec.pool),), requeue_after=placement.RETRY_SECONDS)
         return builder.decision()
 
 

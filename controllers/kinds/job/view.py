@@ -142,6 +142,8 @@ class JobView:
     seconds. The jobs that are left there are evicted."""
     waiting_jobs: int = 0
     """How many jobs wait for a place in its pool."""
+    outranked: bool = False
+    """It is pending, and a job ahead of it in the backlog may fit."""
     failed_essential: Job | None = None
     """An essential job of its bundle that has failed for good. The bundle may not have seen that yet."""
     neighbours: Sequence[tuple[Job, JobView]] = ()
@@ -186,6 +188,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         slots=reader.move_slots(job) if moves else (),
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
         waiting_jobs=reader.waiting_jobs(job.spec.pool),
+        outranked=reader.is_outranked(job),
         scheduling=reader.scheduling(),
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,

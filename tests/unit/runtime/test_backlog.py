@@ -1,141 +1,200 @@
-"""More jobs than capacity: freed room is filled at once and in order, with few plans that fail."""
+"""More jobs than capacity: freed capacity is filled immediately and in strict order, with few reconciles."""
 
 from __future__ import annotations
 
+import random
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 from benchmarks.one_thread import OneThread
-from rmctl.controllers.fleet import waiting_line
-from rmctl.controllers.fleet.waker import FEW_FAILED, FEW_WOKEN, MOST_FAILED, MOST_WOKEN, WIDE_SECONDS
+from rmctl.controllers.fleet import backlog
 from rmctl.controllers.kinds.job import placement
-from rmctl.controllers.runtime.passes import GATHER_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue, resources
 from rmctl.store.capacity import ledger
+from rmctl.store.notifications import ResourceWritten
+from rmctl.store.pauses import PAUSED
 from tests.support.builders import a_bundle, a_job_entry
 
-ROOM = 2 * MOST_WOKEN + 10
-JOBS = ROOM + MOST_WOKEN + 10
+SLOTS = 40
+OTHER = Ref("job", "other.primary.j", "default")
 
 
 class FullPool(OneThread):
-    """One node, whose room for ROOM jobs is taken by claims that a test releases."""
+    """One node with SLOTS vCPU, all taken by claims that a test releases."""
 
-    def __init__(self, folder):
-        super().__init__(folder, nodes=1, vcpu=ROOM)
-        self.claims = [f"claim-{number}" for number in range(ROOM)]
-        owner = Ref("job", "other.primary.j", "default")
-        taken = [Allocation(name, name, owner, name, "default", "node-0", 1000) for name in self.claims]
-        self.store.write(lambda tx: [ledger.reserve(tx, one) for one in taken])
+    def __init__(self, directory):
+        super().__init__(directory, nodes=1, vcpu=SLOTS)
+        self.claims = [f"claim-{number}" for number in range(SLOTS)]
+        taken = [Allocation(name, name, OTHER, name, "default", "node-0", 1000) for name in self.claims]
+        self.store.write(lambda tx: [ledger.reserve(tx, allocation) for allocation in taken])
+        self.started, self.misses = [], 0
+        self.store.subscribe(self._record)
 
-    def add(self, priorities, vcpu=1):
-        """A bundle for each priority."""
-        entry = a_job_entry("j", requirements={"requiredCapacity": vcpu})
-        specs = {
-            Ref("bundle", f"p{one}", "default"): a_bundle(entry, pool="default", priority=one) for one in priorities
-        }
-        self.store.write(lambda tx: [resources.create(tx, ref, spec) for ref, spec in specs.items()])
-        self.wait(2 * WIDE_SECONDS)
+    def _record(self, notes):
+        for note in notes:
+            if isinstance(note, ResourceWritten) and note.resource.ref.kind == "job" and note.before is not None:
+                before, after = note.before.status, note.resource.status
+                self.misses += after.plans > before.plans
+                if after.node and not before.node:
+                    self.started.append(note.resource.spec.bundle)
 
-    def free(self, jobs, steps=10):
-        released, self.claims = self.claims[:jobs], self.claims[jobs:]
-        self.store.write(lambda tx: [ledger.release(tx, name) for name in released])
-        for _ in range(steps):
-            self.wait(GATHER_SECONDS)
+    def add(self, name, priority=0, **requirements):
+        self.store.write(partial(submit, name=name, priority=priority, **requirements))
+        self.wait(0.02)
 
-    def jobs(self):
-        with self.store.read() as tx:
-            return resources.list_all(tx, "job")
+    def release(self, tx, slots=1):
+        for name in self.claims[:slots]:
+            ledger.release(tx, name)
+        del self.claims[:slots]
 
-    def placed(self):
-        return sorted(job.spec.priority for job in self.jobs() if job.status.node)
+    def free(self, slots=1):
+        """Returns the number of plans that failed."""
+        before = self.misses
+        self.store.write(partial(self.release, slots=slots))
+        self.settle()
+        return self.misses - before
 
-    def count_failed_plans(self, freed, steps=10):
-        before = {job.uid: job.status.plans for job in self.jobs()}
-        self.free(freed, steps)
-        return sum(job.status.plans - before[job.uid] for job in self.jobs() if not job.status.node)
+    def settle(self):
+        for _ in range(5):
+            self.wait(0.02)
+
+
+def submit(tx, name, priority=0, **requirements):
+    entry = a_job_entry("j", requirements={"requiredCapacity": 1, **requirements})
+    resources.create(tx, Ref("bundle", name, "default"), a_bundle(entry, pool="default", priority=priority))
 
 
 @pytest.fixture
-def pool(tmp_path):
+def pool(tmp_path, monkeypatch):
+    monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
+    monkeypatch.setattr("rmctl.controllers.runtime.passes.SLOW_SECONDS", 1e9)
     with closing(FullPool(tmp_path)) as made:
         yield made
 
 
-def test_a_large_gain_is_filled_at_once_by_priority(pool):
-    pool.add(range(JOBS))
-    assert pool.count_failed_plans(ROOM) == MOST_WOKEN
-    assert pool.placed() == list(range(JOBS - ROOM, JOBS))
+def test_a_large_backlog_starts_in_strict_order_at_a_bounded_cost(pool):
+    draw = random.Random(1)
+    shapes = [
+        {},
+        {"requiredMemoryMiB": 64},
+        {"requiredCapacity": SLOTS + 1},
+        {"requiredCapabilities": ["absent"]},
+        {"devices": [{"class": "fpga", "count": 1}]},
+    ]
+    jobs = {f"b{number}": (draw.randrange(8), draw.randrange(len(shapes))) for number in range(200)}
+    for name, (priority, shape) in jobs.items():
+        pool.add(name, priority, **shapes[shape])
+    misses = [pool.free(slots) for slots in (1, 1, 3, 1, 20, 1, 5)]
+    fitting = [name for name, (_, shape) in jobs.items() if shape < 2]
+    assert pool.started == sorted(fitting, key=lambda name: -jobs[name][0])[:32]
+    assert max(misses) <= 1  # only the placer can rule out the shape with the device
 
 
-def test_frequent_gains_cost_few_plans(pool):
-    pool.add(range(JOBS))
-    assert [pool.count_failed_plans(freed) for freed in (1, 1, 10)] == [MOST_WOKEN, FEW_WOKEN, FEW_WOKEN]
-    assert pool.placed() == list(range(JOBS - 12, JOBS))
+def test_a_job_is_found_behind_any_number_of_shapes_that_do_not_fit(pool):
+    pool.add("oldest")
+    pool.add("small", 1)
+    for number in range(30):
+        pool.add(f"large-{number}", 2, requiredCapacity=2 + number)
+    assert (pool.free(), pool.started) == (0, ["small"])
 
 
-@pytest.mark.parametrize("too_large", [FEW_WOKEN + 1, MOST_WOKEN + 11])
-def test_priority_holds_behind_jobs_that_fit_nowhere(pool, too_large):
-    """The job that has waited longest is the least important one."""
-    pool.add([0])
-    pool.add(range(1, 100))
-    pool.add(range(500, 500 + too_large), vcpu=ROOM + 1)
-    for _ in range(3):
-        pool.free(1)
-    assert pool.placed() == [97, 98, 99]
+def test_a_new_job_does_not_overtake_a_pending_job_of_higher_priority(pool):
+    for name, priority in (("low", 1), ("high", 9), ("higher", 10)):
+        pool.add(name, priority)
+    pool.store.write(lambda tx: (submit(tx, "new", 5), submit(tx, "last", 0), pool.release(tx, 3)))
+    pool.settle()
+    assert pool.started == ["higher", "high", "new"]
 
 
-def test_a_job_that_a_narrow_round_skips_waits_for_a_second_at_most(pool, monkeypatch):
-    monkeypatch.setattr(waiting_line, "demand_of", lambda _job: "alike")
-    pool.add(range(JOBS))
-    pool.add(range(900, 900 + FEW_WOKEN), vcpu=ROOM + 1)
-    pool.free(1)
-    pool.free(1)
-    pool.wait(0.7 * WIDE_SECONDS)
-    assert pool.placed() == [JOBS - 1]
-    pool.wait(0.2 * WIDE_SECONDS)
-    assert pool.placed() == [JOBS - 2, JOBS - 1]
+def test_a_retry_does_not_overtake_a_pending_job_of_higher_priority(pool, monkeypatch):
+    monkeypatch.setattr(placement, "RETRY_SECONDS", 3.0)
+    pool.add("low", 1)
+    pool.wait(2)
+    pool.add("high", 9)
+    pool.clock.time += 2
+    pool.free()
+    assert pool.started == ["high"]
 
 
-def test_small_jobs_are_found_behind_many_that_fit_nowhere(pool):
-    pool.add(range(500, 500 + JOBS), vcpu=ROOM + 1)
-    pool.add(range(30))
-    assert pool.count_failed_plans(20) <= MOST_WOKEN + FEW_WOKEN + 1
-    assert pool.placed() == list(range(10, 30))
+def test_capacity_that_a_retry_discovers_goes_to_the_highest_priority(pool, monkeypatch):
+    monkeypatch.setattr(placement, "RETRY_SECONDS", 3.0)
+    pool.add("low", 1)
+    pool.wait(2)
+    pool.add("middle", 5, requiredMemoryMiB=64)
+    pool.add("high", 9)
+    with monkeypatch.context() as unannounced:
+        unannounced.setattr(backlog.Backlog, "unblock", lambda *_: None)
+        pool.free(2)
+    pool.wait(2)
+    pool.settle()
+    assert pool.started == ["high", "middle"]
 
 
-def test_a_round_gives_up_on_a_line_of_different_jobs(pool, monkeypatch):
-    monkeypatch.setattr(waiting_line, "demand_of", lambda job: job.uid)
-    pool.add(range(MOST_FAILED + 20))
-    assert pool.count_failed_plans(1, steps=80) == MOST_FAILED + FEW_WOKEN
-    assert pool.count_failed_plans(1) == FEW_FAILED + FEW_WOKEN
+def test_an_offer_that_is_outranked_is_repeated(pool, monkeypatch):
+    pool.add("low", 1)
+    pool.add("high", 9)
+    jobs = pool.fleet.backlog("default")
+    high, low = jobs
+
+    def offer_to_low_and_then_defer_high(tx):
+        jobs.defer(low.uid)
+        jobs.offer(tx)
+        jobs.defer(high.uid)
+        pool.release(tx, 2)
+
+    monkeypatch.setattr(backlog.Backlog, "unblock", lambda *_: None)
+    pool.store.write(offer_to_low_and_then_defer_high)
+    pool.settle()
+    assert pool.started == ["high", "low"]
 
 
-def test_in_a_short_line_jobs_that_fit_nowhere_delay_nobody(pool):
-    pool.add(range(2))
-    pool.add(range(2, MOST_WOKEN), vcpu=ROOM + 1)
-    pool.free(1)
-    pool.free(1)
-    assert pool.placed() == [0, 1]
+def test_a_paused_job_does_not_block_its_shape(pool):
+    pool.add("low", 1)
+    pool.add("high", 9)
+    job = Ref("job", "high.primary.j", "default")
+    pool.store.write(lambda tx: resources.replace(tx, resources.get(tx, job), annotations={PAUSED: "test"}))
+    pool.free()
+    assert pool.started == ["low"]
 
 
-def test_a_round_ends(pool):
-    pool.add(range(JOBS))
-    pool.free(1)
-    pool.free(1)
-    for _ in range(3):
-        pool.wait(WIDE_SECONDS)
-    passes = pool.passes.ran
-    pool.wait(10 * WIDE_SECONDS)
-    assert pool.passes.ran == passes
+def test_a_job_that_its_sibling_keeps_off_a_node_does_not_block_others(pool):
+    pool.add("low", 1)
+    entries = (
+        a_job_entry("a", requirements={"requiredCapacity": 1}),
+        a_job_entry("b", requirements={"requiredCapacity": 1}, separateFrom=["a"]),
+    )
+    spec = a_bundle(*entries, pool="default", priority=9)
+    pool.store.write(lambda tx: resources.create(tx, Ref("bundle", "apart", "default"), spec))
+    pool.settle()
+    pool.free(2)
+    assert pool.started == ["apart", "low"]
+
+
+def test_a_short_backlog_is_replanned_in_full(pool, monkeypatch):
+    monkeypatch.setattr(backlog, "MAX_REFRESHED", 3)
+    for number in range(4):
+        pool.add(f"b{number}")
+    assert (pool.free(), pool.started) == (3, ["b0"])
+
+
+def test_the_offers_end(pool):
+    for number in range(3):
+        pool.add(f"b{number}", devices=[{"class": "fpga", "count": 1}])
+    assert pool.free() == 1
+    pool.wait(1)
+    reconciles = pool.passes.ran
+    pool.wait(10)
+    assert pool.passes.ran == reconciles
 
 
 @pytest.mark.parametrize(("jobs", "seconds"), [(5, 30), (10, 30), (25, 75)])
 def test_jobs_of_a_long_line_retry_less_often(pool, monkeypatch, jobs, seconds):
     monkeypatch.setattr(placement, "LONG_LINE", 10)
-    pool.add(range(jobs))
+    pool.store.write(lambda tx: [submit(tx, f"b{number}") for number in range(jobs)])
+    pool.wait(2)
     with pool.store.read() as tx:
         assert {round(row.available_at - tx.now) for row in queue.list_all(tx) if row.kind == "job"} == {seconds}

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.fleet.waker import MOST_WOKEN, Waker, wake
 from rmctl.placement import Spare
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeStatus, SpareStatus
@@ -17,12 +16,11 @@ from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
-from rmctl.store import nodes, queue, resources
+from rmctl.store import nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import take_due
 
 JOB = Ref("job", "b.primary.web", "default")
 SHAPE = {"instanceType": "m5.xlarge", "totalCapacity": 4, "totalCores": 4}
@@ -52,7 +50,6 @@ def a_waiting_job(tx):
 def a_fleet_with_a_waiting_job(store: Store) -> Fleet:
     fleet = a_fleet(store)
     store.write(lambda tx: resources.replace_status(tx, a_waiting_job(tx), JobStatus(phase="pending")))
-    fleet.gained.clear()
     return fleet
 
 
@@ -65,62 +62,22 @@ def test_room_given_back_in_the_commit_that_lets_a_job_wait_is_a_gain_for_it(sto
         resources.replace_status(tx, a_waiting_job(tx), JobStatus(phase="pending"))
 
     store.write(both)
-    assert fleet.gained == {"local"}
-
-
-def test_a_gain_wakes_the_urgent_first_whoever_has_waited_longest(store: Store) -> None:
-    """The oldest is woken even behind more urgent ones than a gain wakes, and does not go before them."""
-
-    def wait_(tx, name, since, **spec):
-        ref = Ref("job", f"b.primary.{name}", "default")
-        document = {"pool": "local", "bundle": "b", "role": "primary", "index": 0, **a_job_entry(name), **spec}
-        job = resources.create(tx, ref, document)
-        resources.replace_status(tx, job, JobStatus(phase="pending", waiting_since=since))
-
-    def take_all(tx):
-        refs = [Ref("job", row.name, row.project) for row in queue.list_all(tx) if row.kind == "job"]
-        for ref in refs:
-            queue.remove(tx, ref)
-        return [ref.name.rpartition(".")[2] for ref in refs]
-
-    def many(tx):
-        wait_(tx, "patient", 1.0)
-        for number in range(MOST_WOKEN):
-            wait_(tx, f"urgent-{number}", 2.0 + number, priority=10)
-        wait_(tx, "late", 99.0)
-
-    fleet = a_fleet(store)
-    store.write(many)
-    store.write(take_all)
-    store.write(lambda tx: ledger.release(tx, "a"))
-    waker, woken = Waker(fleet, Clocked()), []
-    for _ in range(3):
-        store.write(waker.run)
-        woken += store.write(take_all)
-    assert woken == [*(f"urgent-{number}" for number in range(MOST_WOKEN)), "patient"]
-
-
-def test_who_is_woken_together_is_served_in_that_order_whatever_the_queue_held_before(store: Store) -> None:
-    jobs = [Ref("job", f"b.primary.{name}", "default") for name in ("late", "middle", "urgent")]
-    store.write(lambda tx: [queue.enqueue(tx, ref, tx.now + 30) for ref in jobs])
-    store.write(lambda tx: wake(tx, jobs[::-1], []))
-    claims = store.write(take_due)
-    assert [claim.ref for claim in claims if claim.ref.kind == "job"] == jobs[::-1]
+    assert fleet.backlog("local").is_ready
 
 
 def test_room_that_nobody_waits_for_wakes_nobody(store: Store) -> None:
     fleet = a_fleet(store)
     store.write(lambda tx: ledger.release(tx, "a"))
-    assert fleet.gained == set()
+    assert not fleet.backlog("local").is_ready
 
 
 def test_the_gauges_of_a_pool_are_no_gain_of_room(store: Store) -> None:
     fleet = a_fleet_with_a_waiting_job(store)
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, POOL), PoolStatus(node_count=3)))
-    assert fleet.gained == set()
+    assert not fleet.backlog("local").is_ready
     wider = a_pool(maxRestartsPerHour=1)
     store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=wider))
-    assert fleet.gained == {"local"}
+    assert fleet.backlog("local").is_ready
 
 
 @pytest.mark.req("P37", "PD12")
@@ -157,7 +114,7 @@ def test_a_node_that_opens_to_somebody_wakes_and_one_that_closes_wakes_nobody(
     now = fleet.view.node("n")
     assert now is not None
     assert set(now.no_schedule) == set(after)
-    assert ("local" in fleet.gained) is wakes
+    assert fleet.backlog("local").is_ready is wakes
 
 
 @pytest.mark.parametrize(("provider", "wakes"), [("aws", True), ("agent", False)])
@@ -167,7 +124,7 @@ def test_a_machine_that_leaves_wakes_the_jobs_that_wait_for_another_one(store: S
     node = store.write(lambda tx: resources.create(tx, Ref("node", "m"), document))
     fleet = a_fleet_with_a_waiting_job(store)
     store.write(lambda tx: resources.request_deletion(tx, node))
-    assert ("local" in fleet.gained) is wakes
+    assert fleet.backlog("local").is_ready is wakes
 
 
 @pytest.mark.req("F30")

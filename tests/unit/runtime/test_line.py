@@ -68,7 +68,7 @@ def test_a_gain_of_capacity_wakes_reservations_that_preempt_before_those_that_wa
     store.write(lambda tx: resources.replace(tx, resources.get(tx, ref("b")), document=stronger))
     fleet = Fleet(store)
     fleet.hydrate()
-    assert [one.name for one in fleet.waiting("local")] == ["b", "c", "a"]
+    assert [one.name for one in fleet.backlog("local")] == ["b", "c", "a"]
 
 
 def test_a_paused_one_holds_nobody_up(store: Store) -> None:
