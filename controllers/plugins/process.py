@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import select
-import signal
-import socket
-import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import IO
 
 import structlog
 
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed
+from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.placement.plugins.sandbox import MOST_TEXT, readable
 from rmctl.resources.canonical_json import Document
 
@@ -29,26 +26,28 @@ MOST_LINES = 200
 """At most so many lines of a child's output are logged; the rest is read and dropped."""
 
 
-class Child:
+class Child(ChildProcess):
     """Only `let_go` is thread-safe."""
 
     def __init__(self, files: Sequence[str], memory_bytes: int) -> None:
         """Raises OSError."""
         self.loaded = False
-        with ExitStack() as given, ExitStack() as kept:
-            self._end, theirs = socket.socketpair()
-            kept.callback(self._end.close)
-            given.callback(theirs.close)
-            alive, life = os.pipe()
-            given.callback(os.close, alive)
-            self._life = kept.enter_context(os.fdopen(life, "wb", buffering=0))
-            self._mark = kept.enter_context(_scratch_file()).fileno()
-            self._popen = _start((theirs.fileno(), alive, self._mark), memory_bytes, files)
-            self._ended = kept.pop_all()
-        self._channel = Channel(self._end)
-        output = self._popen.stdout
-        assert output is not None
-        threading.Thread(target=_log_output, args=(output,), name="plugins-output", daemon=True).start()
+        with ExitStack() as temporary, ExitStack() as owned:
+            life_reader, life_writer = os.pipe()
+            temporary.callback(os.close, life_reader)
+            self._life = owned.enter_context(os.fdopen(life_writer, "wb", buffering=0))
+            self._mark = owned.enter_context(_scratch_file()).fileno()
+            search_path = os.pathsep.join(filter(None, sys.path))
+            super().__init__(
+                MODULE,
+                [str(life_reader), str(self._mark), *files],
+                memory_bytes=memory_bytes,
+                environment={**os.environ, "PYTHONUNBUFFERED": "1", "PYTHONPATH": search_path},
+                read_output=_log_output,
+                pass_fds=(life_reader, self._mark),
+            )
+            self._descriptors = owned.pop_all()
+        self._channel = Channel(self.socket)
 
     @property
     def at(self) -> int:
@@ -58,8 +57,8 @@ class Child:
     def ask(self, words: bytes, seconds: float) -> Document | None:
         """The answer; None if there is none in time. Raises ConnectionClosed."""
         try:
-            self._end.settimeout(seconds)
-            self._end.sendall(words)
+            self.socket.settimeout(seconds)
+            self.socket.sendall(words)
         except TimeoutError:
             return None
         except OSError as error:
@@ -69,7 +68,7 @@ class Child:
     def first_word(self, seconds: float) -> Document | None:
         """The message that the child sends once it has loaded; None if there is none yet. Raises ConnectionClosed."""
         look = select.poll()
-        look.register(self._end, select.POLLIN)
+        look.register(self.socket, select.POLLIN)
         return self._channel.receive(seconds or 1.0) if look.poll(seconds * 1000) else None
 
     def let_go(self) -> None:
@@ -78,12 +77,9 @@ class Child:
 
     def end(self) -> str:
         """Kill the child with its children, and describe how it ended."""
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._popen.pid, signal.SIGKILL)
-        self._ended.close()
-        try:
-            code = self._popen.wait(GRACE_SECONDS)
-        except subprocess.TimeoutExpired:
+        self.kill(GRACE_SECONDS)
+        self._descriptors.close()
+        if (code := self.exit_code) is None:
             return "signal 9 that the kernel has not delivered yet"
         return f"exit code {code}" if code >= 0 else f"signal {-code}"
 
@@ -93,19 +89,6 @@ def _scratch_file() -> IO[bytes]:
     if hasattr(os, "memfd_create"):
         return os.fdopen(os.memfd_create("rmctl-plugins"), "r+b")
     return tempfile.TemporaryFile(prefix="rmctl-plugins-")
-
-
-def _start(given: Sequence[int], memory_bytes: int, files: Sequence[str]) -> subprocess.Popen[bytes]:
-    """The child finds packages in the same places as the server."""
-    return subprocess.Popen(
-        [sys.executable, "-P", "-m", MODULE, *map(str, given), str(memory_bytes), *files],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        pass_fds=given,
-        env={**os.environ, **dict.fromkeys(OURS, "1"), "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-        start_new_session=True,
-    )
 
 
 def _log_output(output: IO[bytes]) -> None:

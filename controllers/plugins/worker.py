@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import fcntl
 import os
-import resource
 import select
 import signal
-import socket
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from rmctl.controllers.definitions.ipc.channel import Channel
+from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.plugins.loading import load, sources
 from rmctl.controllers.plugins.process import OURS
 from rmctl.controllers.plugins.protocol import (
@@ -113,25 +112,23 @@ def _die_with(life: int) -> None:
         os._exit(1)
 
 
-def main(words: list[str]) -> None:
-    """`FD LIFE_FD MARK_FD MEMORY_BYTES [FILE…]`."""
-    line, life, note, memory = map(int, words[:4])
-    for descriptor in (line, life, note):
+def main(argv: list[str]) -> None:
+    """The arguments are `LIFE_FD MARK_FD [FILE…]`."""
+    end, arguments = connect_to_parent(argv)
+    life, note = map(int, arguments[:2])
+    for descriptor in (life, note):
         os.set_inheritable(descriptor, False)
     _die_with(life)
     for name in OURS:
         os.environ.pop(name, None)
-    if memory:
-        resource.setrlimit(resource.RLIMIT_AS, (memory, memory))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    pid, end = os.getpid(), socket.socket(fileno=line)
+    pid = os.getpid()
     channel = Channel(end)
 
     def mark(number: int) -> None:
         os.pwrite(note, number.to_bytes(4, "big"), 0)
 
     try:
-        plugins = load(sources(words[4:]), lambda number: mark(number + 1))
+        plugins = load(sources(arguments[2:]), lambda number: mark(number + 1))
     except Invalid as invalid:
         channel.send({"unusable": [[one.path, one.message] for one in invalid.errors]})
         return

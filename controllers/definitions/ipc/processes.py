@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
-import subprocess
-import sys
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import IO
 
 import psutil
 import structlog
 
 from rmctl import resources
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, mask
+from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.resources.canonical_json import Document
 
 log = structlog.get_logger("rmctl.runner")
@@ -30,7 +29,6 @@ WAS_AT = "rmctl: was at "
 """Printed by a runner that is asked to stop, before the file and line where its pass was."""
 ADVERTISING = ("(Background on this error", "[SQL: ", "[parameters: ")
 """Lines behind an error of the database library that do not say what was wrong."""
-PEEK = os.WEXITED | os.WNOHANG | os.WNOWAIT
 
 
 @dataclass(frozen=True)
@@ -59,7 +57,7 @@ class Limits:
         return tuple(os.environ[name] for name in self.pass_on if name in os.environ)
 
 
-class Process:
+class Process(ChildProcess):
     """One runner process for one file.
 
     `notes` is a folder with a file for each running process, from which `reap` finds the runners of a dead server.
@@ -71,42 +69,22 @@ class Process:
         self.deadline = 0.0
         self.interrupted = False
         self._limits = limits
-        mine, theirs = socket.socketpair()
-        with theirs:
-            words = [str(theirs.fileno()), str(limits.memory_bytes), digest, str(path)]
-            try:
-                self._popen = subprocess.Popen(
-                    [sys.executable, "-P", "-m", module, *words],
-                    stdin=subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.STDOUT,
-                    pass_fds=[theirs.fileno()],
-                    cwd=path.parent,
-                    env=limits.environment,
-                    start_new_session=True,
-                )
-            except OSError:
-                mine.close()
-                raise
         self._mask = mask(limits.secrets)
-        self.channel = Channel(mine, secrets=limits.secrets, patience=SEND_SECONDS)
-        self._note = None if notes is None else notes / str(self.pid)
         self._tail = bytearray()
-        self._draining = threading.Thread(target=self._drain, name=f"runner-{self.pid}-output", daemon=True)
-        self._draining.start()
+        super().__init__(
+            module,
+            [digest, str(path)],
+            memory_bytes=limits.memory_bytes,
+            environment=limits.environment,
+            read_output=self._read_tail,
+            directory=path.parent,
+        )
+        self.channel = Channel(self.socket, secrets=limits.secrets, patience=SEND_SECONDS)
+        self._note = None if notes is None else notes / str(self.pid)
         if self._note is not None:
             self._note.parent.mkdir(mode=0o700, exist_ok=True)
             with suppress(psutil.NoSuchProcess, OSError):
                 self._note.write_text(repr(psutil.Process(self.pid).create_time()))
-
-    @property
-    def pid(self) -> int:
-        return self._popen.pid
-
-    @property
-    def alive(self) -> bool:
-        """Whether the process runs. It is not reaped, so that its pid stays reserved."""
-        return self._popen.returncode is None and os.waitid(os.P_PID, self.pid, PEEK) is None
 
     @property
     def tail(self) -> str:
@@ -127,28 +105,14 @@ class Process:
 
     def end(self, *, now: bool = False) -> None:
         """Stop the process and everything that it started, with SIGTERM and then SIGKILL; `now` sends only SIGKILL."""
-        if self._popen.returncode is not None:
+        if self.exit_code is not None:
             return
         if not now:
-            self.signal(signal.SIGTERM)
-            self._wait_for_exit(self._limits.grace_seconds)
-        self.signal(signal.SIGKILL)
-        self._popen.wait()
-        self.channel.close()
+            self.terminate(self._limits.grace_seconds)
+        self.kill()
         if self._note is not None:
             self._note.unlink(missing_ok=True)
-        self._draining.join(self._limits.grace_seconds)
-
-    def _wait_for_exit(self, seconds: float) -> None:
-        """Wait for it to exit without reaping it, so that its pid stays reserved."""
-
-        def wait() -> None:
-            with suppress(ChildProcessError):
-                os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
-
-        waiter = threading.Thread(target=wait, name="runner-exit", daemon=True)  # some builds of Python lack pidfds
-        waiter.start()
-        waiter.join(seconds)
+        self._output_reader.join(self._limits.grace_seconds)
 
     def interrupt(self) -> None:
         """Send SIGTERM, and SIGKILL after the grace period, without waiting. Its caller sees the closed connection."""
@@ -158,16 +122,10 @@ class Process:
         late.daemon = True
         late.start()
 
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal to its process group, which may outlive it."""
-        if self._popen.returncode is not None:
-            return
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, number)
-
     def exit_description(self) -> str:
         """How the process ended, and the last line that it printed. Call `end` first."""
-        code = self._popen.returncode
+        code = self.exit_code
+        assert code is not None
         how = f"killed by signal {-code}" if code < 0 else f"exited with {code}"
         return f"the runner was {how}{self._last_line()}" if code < 0 else f"the runner {how}{self._last_line()}"
 
@@ -180,12 +138,10 @@ class Process:
         lines = [line for line in self.tail.strip().splitlines() if line.strip() and not line.startswith(ADVERTISING)]
         return f": {lines[-1][:200]}" if lines else ""
 
-    def _drain(self) -> None:
-        """Read its output and keep only the end."""
-        assert self._popen.stdout is not None
-        with self._popen.stdout as output:
-            while some := os.read(output.fileno(), 65536):
-                self._tail += some
+    def _read_tail(self, output: IO[bytes]) -> None:
+        with output:
+            while chunk := os.read(output.fileno(), 65536):
+                self._tail += chunk
                 del self._tail[:-TAIL_BYTES]
 
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import queue
-import resource
 import signal
-import socket
 import sys
 import threading
 from contextlib import suppress
@@ -17,6 +15,7 @@ from types import FrameType
 
 from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, Unusable, load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import Channel
+from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
 from rmctl.controllers.definitions.ipc.processes import WAS_AT
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
@@ -120,14 +119,9 @@ def _locate_await() -> str:
     return next((found for task in tasks for frame in task.get_stack() if (found := locate(frame))), "")
 
 
-def main(words: list[str]) -> None:
-    """`FD MEMORY_BYTES DIGEST PATH`."""
-    descriptor, memory, digest, path = words
-    os.set_inheritable(int(descriptor), False)
-    if int(memory):
-        resource.setrlimit(resource.RLIMIT_AS, (int(memory), int(memory)))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    Runner(Channel(socket.socket(fileno=int(descriptor)))).run(Path(path), digest)
+def main(argv: list[str]) -> None:
+    connection, (digest, path) = connect_to_parent(argv)
+    Runner(Channel(connection)).run(Path(path), digest)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import queue
 import signal
-import socket
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -22,6 +21,7 @@ from dbos import error as dbos_errors
 
 from rmctl.controllers.definitions.files.loading import Unusable, source
 from rmctl.controllers.definitions.ipc.channel import Channel, ConnectionClosed, MalformedMessage
+from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.processes import Limits, Process
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.workflows.store_engine import converse
@@ -237,11 +237,9 @@ def _pool(setup: Document) -> RunnerPool:
     return RunnerPool(limits, Path(setup["notes"]), Threads().monotonic)
 
 
-def main(words: list[str]) -> None:
-    """`FD _ _ PATH`, as for a runner."""
-    descriptor, _, _, path = words
-    os.set_inheritable(int(descriptor), False)
-    Worker(Channel(socket.socket(fileno=int(descriptor))), Path(path)).run()
+def main(argv: list[str]) -> None:
+    connection, (_digest, path) = connect_to_parent(argv)
+    Worker(Channel(connection), Path(path)).run()
 
 
 class Run:

@@ -61,7 +61,7 @@ class House:
     def pid(self) -> int:
         child = self.host._child
         assert child is not None
-        return child._popen.pid
+        return child.pid
 
     def plan(self, fleet: Any = FLEET, **fields: Any) -> Any:
         return plan(a_request(**fields), fleet, under(self.plugins))
@@ -177,10 +177,9 @@ def test_what_a_rule_prints_goes_to_the_log_and_not_all_of_it(house):
     with structlog.testing.capture_logs() as told:
         asked = house(a_filter("print('looked at', node.name); print('y' * 1_000_000, file=sys.stderr)"))
         assert isinstance(asked.plan().answer, Placed)
+        child = asked.host._child
         asked.host.close()
-        for thread in threading.enumerate():
-            if thread.name == "plugins-output":
-                thread.join()
+        child._output_reader.join()
     printed = [one["text"] for one in told if one["event"] == "a plugin printed"]
     assert printed[:2] == ["looked at a", "y" * 300]
     assert len(printed) == 200
