@@ -36,7 +36,7 @@ def forge(
     """Run a fake of GitHub's REST API on this machine until Ctrl-C."""
     import uvicorn
 
-    from rmctl.api.fake_github import FakeGitHub, Pull
+    from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 
     host, colon, port = listen.rpartition(":")
     if not colon or not port.isdecimal() or host not in ("127.0.0.1", "localhost"):

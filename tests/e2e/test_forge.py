@@ -15,7 +15,7 @@ import httpx
 import pytest
 import uvicorn
 
-from rmctl.api.fake_github import FakeGitHub, Pull
+from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 from rmctl.controllers.providers.github import GitHub, NotAuthorised, RateLimited, connected
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 from tests.architecture.tree import ROOT
