@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.figures import Figure, busy_seconds
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.report_batch import Report
-from rmctl.api.agents.reports import AgentFacts
+from rmctl.api.agents.reports import AgentFacts, Report
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS

@@ -8,12 +8,11 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from rmctl.api.agents.hello import Greeting, Welcomed, accept_hello, find_stale_folders, warn
 from rmctl.api.agents.instances import put_newer, standing
 from rmctl.api.agents.messages import Hello, JobFolder, stop_stray
-from rmctl.api.agents.report_batch import Answer, Report
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.node import Node
@@ -39,6 +38,16 @@ DUPLICATE_AGENT = (
     "two agents use the credential of this node and keep disconnecting each other; "
     "stop one of them, or give it an empty folder and a name of its own: rmctl node join NAME"
 )
+ReportResult = StopJob | Exception | None
+"""The command that stops the instance, if it must not run; or why the report could not be stored."""
+
+
+class Report(NamedTuple):
+    """One change of an instance, with its sequence number on the node's stream."""
+
+    node: str
+    seq: int
+    instance: Instance
 
 
 class AgentFacts:
@@ -109,7 +118,7 @@ class AgentFacts:
             raise answer
         return answer
 
-    def report_all(self, reports: Sequence[Report]) -> list[Answer]:
+    def report_all(self, reports: Sequence[Report]) -> list[ReportResult]:
         """Like `report` for each of them, in one write.
 
         If one of them cannot be stored, none of its node is, since a node sends no report again before the last one
@@ -119,7 +128,7 @@ class AgentFacts:
         for place, report in enumerate(reports):
             of_nodes.setdefault(report.node, []).append(place)
         writes = [partial(self._store_reports, reports=[reports[place] for place in of]) for of in of_nodes.values()]
-        answers: list[Answer] = [None] * len(reports)
+        answers: list[ReportResult] = [None] * len(reports)
         for places, request in zip(of_nodes.values(), self._store.write_all(writes), strict=True):
             if request.error is not None and not isinstance(request.error, Exception):
                 raise request.error

@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ import structlog
 from anyio import to_thread
 from grpc import aio
 
+from rmctl.api.agents.batching import Batcher, SharedWrites, results_or_errors
 from rmctl.api.agents.hello import Greeting, Restored, StaleDatabase, Welcomed
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import (
@@ -36,18 +37,16 @@ from rmctl.api.agents.messages import (
     parse_result,
 )
 from rmctl.api.agents.old_agents import Translator, translator_for
-from rmctl.api.agents.other_servers import follow_servers
-from rmctl.api.agents.report_batch import Report, ReportBatch
-from rmctl.api.agents.reports import AgentFacts
-from rmctl.api.agents.shared_writes import SharedWrites
+from rmctl.api.agents.reports import AgentFacts, Report, ReportResult
 from rmctl.api.listeners import AddressRefused, listener
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import images_from_wire
-from rmctl.controllers.providers.agent_commands import Command, ForgetJob, StopJob
+from rmctl.controllers.providers.agent_commands import Command, ForgetJob
 from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Answer
 from rmctl.store.errors import StoreError, StreamMoved
+from rmctl.store.notifications import EffectsResumed, StreamOwned
 from rmctl.store.store import Store
 
 T = TypeVar("T")
@@ -103,6 +102,16 @@ def build(
     if store.server:
         store.subscribe(partial(follow_servers, store.server, connections, made.ask_anew))
     return made
+
+
+def follow_servers(own: str, connections: Connections, resync: Callable[[], None], notes: Sequence[object]) -> None:
+    """Close the streams of server `own` that another server's write has outdated. `resync` closes all streams."""
+    for note in notes:
+        match note:
+            case StreamOwned(node=node, server=server) if server != own:
+                connections.close_one(node, str(StreamMoved(node)))
+            case EffectsResumed(server=server) if server != own:
+                resync()
 
 
 def forget_command(folder: JobFolder) -> ForgetJob:
@@ -164,11 +173,12 @@ class AgentService:
         self._heartbeats = SharedWrites[str, None](self._store_heartbeats, HEARTBEATS_AT_ONCE, GATHER_SECONDS)
         self._hellos = SharedWrites[Hello, Greeting](partial(self._write, self._facts.hello_all), HELLOS_AT_ONCE)
         self._hurries = SharedWrites[str, None](partial(self._write, self._facts.hurry_all), HEARTBEATS_AT_ONCE)
-        self._reports = ReportBatch(lambda reports: self._write(self._facts.report_all, reports))
-        self._late: set[str] = set()
-        self._late_signal = asyncio.Event()
-        writers = (self._heartbeats, self._hellos, self._hurries, self._reports)
-        tasks = (*(one.run() for one in writers), self._hurry_late(), self._close_silent_streams())
+        self._reports = Batcher[tuple[Report, _Stream]](
+            partial(store_reports, partial(self._write, self._facts.report_all))
+        )
+        self._late = Batcher(self._hurry_late)
+        batchers = (self._heartbeats, self._hellos, self._hurries, self._reports, self._late)
+        tasks = (*(batcher.run() for batcher in batchers), self._close_silent_streams())
         self._tasks = [asyncio.create_task(task) for task in tasks]
         server = aio.server(options=OPTIONS)
         handler = grpc.stream_stream_rpc_method_handler(self.session)
@@ -312,7 +322,7 @@ class AgentService:
             case "report":
                 seq, instance = parse_report(up.report, node, self._now())
                 await stream.may_report()
-                self._reports.add(Report(node, seq, instance), stream)
+                self._reports.add((Report(node, seq, instance), stream))
             case "log_tail":
                 await self._write(self._facts.log_tail, node, parse_log_tail(up.log_tail, self._now()))
                 stream.put(wire.Down(ack=wire.Ack(log_tail=up.log_tail.seq)))
@@ -330,16 +340,11 @@ class AgentService:
     def _settle(self, node: str, effect: str, answer: Answer) -> None:
         if not self._connections.settle(node, effect, answer):
             self._late.add(node)
-            self._late_signal.set()
 
-    async def _hurry_late(self) -> None:
-        """Make the effects of nodes due whose answers came too late for a command."""
-        while True:
-            await self._late_signal.wait()
-            self._late_signal.clear()
-            late, self._late = self._late, set()
-            with suppress(StoreError):  # the effects are due again by themselves
-                await self._write(self._facts.hurry_all, sorted(late))
+    async def _hurry_late(self, nodes: list[str]) -> None:
+        """Retry the effects of nodes that responded after their command had timed out."""
+        with suppress(StoreError):  # the effects are retried later anyway
+            await self._write(self._facts.hurry_all, sorted(set(nodes)))
 
     async def _store_heartbeats(self, nodes: list[str]) -> list[None]:
         await self._write(self._facts.heartbeats, nodes)
@@ -388,6 +393,24 @@ async def _send(stream: _Stream) -> None:
         await stream.write(await stream.next())
 
 
+async def store_reports(
+    write: Callable[[list[Report]], Awaitable[Sequence[ReportResult]]], reports: list[tuple[Report, _Stream]]
+) -> None:
+    """Store reports in one write, then acknowledge each stream once.
+
+    A node resends only what follows its last stored report, so nothing may be stored after a failed one.
+    """
+    batch = [(report, stream) for report, stream in reports if not stream.failed]
+    for report, stream in reports:
+        if stream.failed:
+            stream.stored(report.seq, StoreError("an earlier report could not be stored"))
+    results = await results_or_errors(write, [report for report, _ in batch])
+    for (report, stream), result in zip(batch, results, strict=True):
+        stream.stored(report.seq, result)
+    for stream in dict.fromkeys(stream for _, stream in batch):
+        stream.acknowledge()
+
+
 class _Stream:
     """The messages to one agent. `deliver` and `close` may be called from any thread.
 
@@ -426,7 +449,7 @@ class _Stream:
         if self._taken - self._done >= MOST_REPORTS:
             self._few.clear()
 
-    def stored(self, seq: int, answer: StopJob | Exception | None) -> None:
+    def stored(self, seq: int, answer: ReportResult) -> None:
         """Stop an instance that must not run. A report that failed ends the stream."""
         if isinstance(answer, Exception):
             self.failed = True

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 
-from rmctl.api.agents.report_batch import Answer, Report, ReportBatch
+from rmctl.api.agents.batching import Batcher
+from rmctl.api.agents.reports import Report, ReportResult
+from rmctl.api.agents.service import store_reports
 from rmctl.resources.records.agent_report import Instance
 
 
@@ -14,7 +17,7 @@ class Stream:
         self.failed = False
         self.answers: list[tuple[int, str]] = []
 
-    def stored(self, seq: int, answer: Answer) -> None:
+    def stored(self, seq: int, answer: ReportResult) -> None:
         self.failed = self.failed or answer is not None
         self.answers.append((seq, "" if answer is None else str(answer)))
 
@@ -34,16 +37,16 @@ async def write_in_turns(rounds: Sequence[Sequence[tuple[Stream, Report]]], fail
 
     def add() -> None:
         for stream, report in left.pop(0) if left else ():
-            batch.add(report, stream)
+            batch.add((report, stream))
 
-    async def write(reports: Sequence[Report]) -> list[Answer]:
+    async def write(reports: Sequence[Report]) -> list[ReportResult]:
         writes.append([f"{report.node} {report.seq}" for report in reports])
         add()
-        if not batch._waiting:
+        if not batch._pending:
             written.set()
         return [OSError("no") if report == failing else None for report in reports]
 
-    batch = ReportBatch(write)
+    batch = Batcher(partial(store_reports, write))
     add()
     task = asyncio.create_task(batch.run())
     await written.wait()

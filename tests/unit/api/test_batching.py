@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from rmctl.api.agents.shared_writes import SharedWrites
+from rmctl.api.agents.batching import SharedWrites
 from rmctl.store.errors import Full, StreamMoved
 
 
@@ -18,7 +18,7 @@ def test_each_caller_gets_its_own_result_or_error():
         return [moved if value == "b" else value.upper() for value in values]
 
     async def scenario():
-        shared = SharedWrites(write, most=2)
+        shared = SharedWrites(write, max_size=2)
         *waiting, left = map(shared.store, "abcdef")
         left.cancel()
         running = asyncio.create_task(shared.run())
