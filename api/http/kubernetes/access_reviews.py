@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from starlette.requests import Request
@@ -39,15 +40,6 @@ ANY = "*"
 SCALE_METHODS = ("GET", "PUT", "PATCH")
 MEDIA = "application/vnd.kubernetes.protobuf"
 MAGIC = b"k8s\x00"
-RAW = 2
-"""The field of the envelope that contains the object."""
-LENGTH_DELIMITED = 2
-"""The wire type of texts and messages."""
-RESOURCE = {1: "namespace", 2: "verb", 3: "group", 4: "version", 5: "resource", 6: "subresource", 7: "name"}
-NON_RESOURCE = {1: "path", 2: "verb"}
-REVIEW = {2: ("spec", {1: ("resourceAttributes", RESOURCE), 2: ("nonResourceAttributes", NON_RESOURCE)})}
-"""The fields of a SelfSubjectAccessReview by number: the name of a text, or the name and fields of a message."""
-RULES_REVIEW = {2: ("spec", {1: "namespace"})}
 
 
 def routes() -> list[Route]:
@@ -61,8 +53,7 @@ def routes() -> list[Route]:
 
 
 async def review_access(request: Request) -> Response:
-    binary = messages.media_type(request) == MEDIA
-    document = parse_review(await messages.body(request)) if binary else await messages.document(request)
+    document = await _read_review(request, "SelfSubjectAccessReview")
     spec = document.get("spec") if isinstance(document, dict) else None
     if not isinstance(spec, dict):
         raise bad_request("spec: required, an object")
@@ -95,9 +86,7 @@ async def review_rules(request: Request) -> Response:
 
 
 async def _reviewed_namespace(request: Request) -> str:
-    binary = messages.media_type(request) == MEDIA
-    document = parse_review(await messages.body(request), RULES_REVIEW) if binary else await messages.document(request)
-    match document:
+    match await _read_review(request, "SelfSubjectRulesReview"):
         case {"spec": {"namespace": str(namespace)}}:
             return namespace
         case _:
@@ -222,51 +211,20 @@ def _check_permission(caller: Caller, permission: roles.Permission, parameters: 
     return True, ""
 
 
-def parse_review(data: bytes, fields: Mapping[int, Any] = REVIEW) -> Document:
+async def _read_review(request: Request, kind: str) -> Any:
+    if messages.media_type(request) == MEDIA:
+        return parse_review(await messages.body(request), kind)
+    return await messages.document(request)
+
+
+def parse_review(data: bytes, kind: str) -> Document:
     """Parse a review from Kubernetes protobuf. Raises a 400 problem."""
-    if not data.startswith(MAGIC):
-        raise bad_request("the body is not Kubernetes protobuf")
-    try:
-        return _message(_fields(data[len(MAGIC) :]).get(RAW, b""), fields)
-    except (IndexError, UnicodeDecodeError):
-        raise bad_request("the body is not Kubernetes protobuf") from None
+    from google.protobuf import json_format, message  # noqa: PLC0415 (only `kubectl auth` needs them)
 
+    from rmctl.api.proto import access_review_pb2 as wire  # noqa: PLC0415
 
-def _message(data: bytes, known: Mapping[int, Any]) -> Document:
-    found: Document = {}
-    for number, value in _fields(data).items():
-        match known.get(number):
-            case str(name):
-                found[name] = value.decode()
-            case (str(name), inner):
-                found[name] = _message(value, inner)
-    return found
-
-
-def _fields(data: bytes) -> dict[int, bytes]:
-    """The texts and messages in a message, by field number. Raises IndexError if it is truncated or has other types."""
-    found: dict[int, bytes] = {}
-    at = 0
-    while at < len(data):
-        tag, at = _varint(data, at)
-        length, at = _varint(data, at)
-        if tag & 7 == 0:
-            continue
-        if tag & 7 != LENGTH_DELIMITED or at + length > len(data):
-            raise IndexError
-        found[tag >> 3] = data[at : at + length]
-        at += length
-    return found
-
-
-def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """A varint, and the position after it."""
-    value = shift = 0
-    while shift < 64:
-        byte = data[at]
-        at += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, at
-        shift += 7
-    raise IndexError
+    if data.startswith(MAGIC):
+        with suppress(message.DecodeError):
+            envelope = wire.Envelope.FromString(data.removeprefix(MAGIC))
+            return json_format.MessageToDict(getattr(wire, kind).FromString(envelope.raw))
+    raise bad_request("the body is not Kubernetes protobuf")

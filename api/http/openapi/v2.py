@@ -1,13 +1,9 @@
-"""OpenAPI v2 as a protobuf message, for `explain` and dry runs with kubectl before 1.24.
-
-Source of the field numbers: https://github.com/google/gnostic/blob/main/openapiv2/OpenAPIv2.proto
-"""
+"""OpenAPI v2 as a protobuf message, for `explain` and dry runs with kubectl before 1.24."""
 
 from __future__ import annotations
 
 import functools
 import json
-from typing import Any
 
 from rmctl.api.http.openapi import v3
 from rmctl.resources.canonical_json import Document
@@ -16,7 +12,6 @@ from rmctl.resources.registry import all_kinds
 
 MEDIA = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 KIND = "x-kubernetes-group-version-kind"
-WIRE_LENGTH = 2
 
 
 def document(shapes: tuple[Shape, ...] = ()) -> bytes:
@@ -26,69 +21,51 @@ def document(shapes: tuple[Shape, ...] = ()) -> bytes:
 
 @functools.lru_cache(4)
 def _document(_kinds: tuple[Kind, ...], shapes: tuple[Shape, ...]) -> bytes:
+    from rmctl.api.proto import openapi_v2_pb2  # noqa: PLC0415 (only old clients need it)
+
     openapi = v3.document(shapes)
-    paths = [(path, item["patch"]) for path, item in openapi["paths"].items() if "patch" in item]
-    schemas = openapi["components"]["schemas"].items()
-    return (
-        _text(1, "2.0")
-        + _message(2, _text(1, "rmctl") + _text(2, "v1"))
-        + _message(8, b"".join(_message(2, _named(path, _path_item(patch))) for path, patch in paths))
-        + _message(9, b"".join(_message(1, _named(name, _schema(schema))) for name, schema in schemas))
-    )
+    paths = [_path(name, item["patch"]) for name, item in openapi["paths"].items() if "patch" in item]
+    fields: Document = {
+        "swagger": "2.0",
+        "info": {"title": "rmctl", "version": "v1"},
+        "paths": {"paths": paths},
+        "definitions": _schemas(openapi["components"]["schemas"]),
+    }
+    return openapi_v2_pb2.Document(**fields).SerializeToString()
 
 
-def _path_item(patch: Document) -> bytes:
-    queries = (parameter["name"] for parameter in patch["parameters"])
-    parameters = b"".join(
-        _message(8, _message(1, _message(2, _message(3, _text(2, "query") + _text(4, name) + _text(6, "string")))))
-        for name in queries
-    )
-    return _message(8, parameters + _extension(13, KIND, patch[KIND]))
+def _path(name: str, patch: Document) -> Document:
+    queries = ({"location": "query", "name": query["name"], "type": "string"} for query in patch["parameters"])
+    parameters = [{"parameter": {"non_body": {"query": query}}} for query in queries]
+    return {"name": name, "value": {"patch": {"parameters": parameters, "extensions": _extensions(patch)}}}
 
 
-def _schema(schema: Document) -> bytes:
+def _schemas(schemas: Document) -> Document:
+    return {"entries": [{"name": name, "value": _schema(schema)} for name, schema in schemas.items()]}
+
+
+def _schema(schema: Document) -> Document:
     """The parts that `explain` prints. Version 2 has no `nullable` and no unions."""
     options: list[Document] = schema.get("allOf") or schema.get("anyOf") or []
     if "$ref" not in schema and len(options) == 1:
         schema = {**schema, **options[0]}
-    found = _text(4, schema["description"]) if schema.get("description") else b""
+    fields = {"description": schema.get("description")}
     if "$ref" in schema:
-        return _text(1, schema["$ref"].replace("#/components/schemas/", "#/definitions/")) + found
-    found += b"".join(_text(19, name) for name in schema.get("required", ()))
-    if schema.get("type"):
-        found += _message(22, _text(1, schema["type"]))
-    if isinstance(schema.get("additionalProperties"), dict):
-        found += _message(21, _message(1, _schema(schema["additionalProperties"])))
-    if isinstance(schema.get("items"), dict):
-        found += _message(23, _message(1, _schema(schema["items"])))
-    properties = schema.get("properties") or {}
-    if properties:
-        fields = (_message(1, _named(name, _schema(inner))) for name, inner in properties.items())
-        found += _message(25, b"".join(fields))
-    return found + (_extension(31, KIND, schema[KIND]) if KIND in schema else b"")
+        return fields | {"ref": schema["$ref"].replace("#/components/schemas/", "#/definitions/")}
+    return fields | {
+        "required": schema.get("required"),
+        "type": {"name": schema["type"]} if schema.get("type") else None,
+        "additional_properties": _nested(schema.get("additionalProperties")),
+        "items": _nested(schema.get("items")),
+        "properties": _schemas(schema["properties"]) if schema.get("properties") else None,
+        "extensions": _extensions(schema),
+    }
 
 
-def _extension(number: int, name: str, value: Any) -> bytes:
-    """The value as YAML, of which JSON is a part."""
-    return _message(number, _named(name, _text(2, json.dumps(value))))
+def _nested(schema: object) -> Document | None:
+    return {"schema": _schema(schema)} if isinstance(schema, dict) else None
 
 
-def _named(name: str, value: bytes) -> bytes:
-    return _text(1, name) + _message(2, value)
-
-
-def _text(number: int, text: str) -> bytes:
-    return _message(number, text.encode())
-
-
-def _message(number: int, content: bytes) -> bytes:
-    return _varint(number << 3 | WIRE_LENGTH) + _varint(len(content)) + content
-
-
-def _varint(number: int) -> bytes:
-    found = bytearray()
-    while number > 0x7F:
-        found.append(number & 0x7F | 0x80)
-        number >>= 7
-    found.append(number)
-    return bytes(found)
+def _extensions(owner: Document) -> list[Document]:
+    """Values are YAML, of which JSON is a subset."""
+    return [{"name": KIND, "value": {"yaml": json.dumps(owner[KIND])}}] if KIND in owner else []
