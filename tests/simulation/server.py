@@ -8,8 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.agents.messages import Hello, parse_notice
-from rmctl.api.agents.other_servers import follow_servers
 from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
