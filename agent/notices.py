@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from email.utils import parsedate_to_datetime
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTPException
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import anyio
 import structlog
-from anyio import to_thread
 
 from rmctl.agent.errors import AgentError, SettingsRefused
+from rmctl.agent.http_client import fetch
+from rmctl.agent.tasks import wait_in_thread
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.instants import timestamp
 
@@ -125,34 +124,15 @@ class MetadataService:
         return await self._ask("GET", path, {TOKEN_HEADER: self._token})
 
     async def _ask(self, method: str, path: str, headers: Mapping[str, str]) -> tuple[int, bytes]:
-        """Status and body. The time limit is for the whole answer, also if it trickles in."""
-        connection = HTTPConnection(*self._address, timeout=self._answer_seconds)
         try:
-            with anyio.fail_after(self._answer_seconds):
-                return await to_thread.run_sync(_exchange, connection, method, path, headers, abandon_on_cancel=True)
+            with anyio.fail_after(self._answer_seconds):  # also covers name resolution
+                return await wait_in_thread(
+                    fetch, self._address, method, path, headers, self._answer_seconds, MAX_BYTES
+                )
         except TimeoutError:
             raise Unreadable(f"{path} timed out") from None
         except (OSError, HTTPException, ValueError) as error:
             raise Unreadable(f"{path} cannot be read: {type(error).__name__}") from error
-        finally:
-            _cut(connection)
-
-
-def _exchange(connection: HTTPConnection, method: str, path: str, headers: Mapping[str, str]) -> tuple[int, bytes]:
-    try:
-        connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        return answer.status, answer.read(MAX_BYTES)
-    finally:
-        connection.close()
-
-
-def _cut(connection: HTTPConnection) -> None:
-    """End an exchange for which an abandoned thread still waits."""
-    pending = connection.sock
-    if pending is not None:
-        with suppress(OSError):
-            pending.shutdown(socket.SHUT_RDWR)
 
 
 def _time(path: str, body: bytes, field: str) -> float:

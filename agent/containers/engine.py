@@ -10,19 +10,19 @@ and `execute` are exempt, once the engine has accepted them: they last as long a
 from __future__ import annotations
 
 import json
-import socket
 import struct
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
-from http.client import HTTPConnection, HTTPException, HTTPResponse
+from http.client import HTTPException, HTTPResponse
 from io import BufferedReader
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote, urlencode
 
 from rmctl.agent.containers.podman import has_cpusets, translate_settings
+from rmctl.agent.http_client import Connection, Deadline
 
 CALL_TIMEOUT_SECONDS = 300.0
 PULL_TIMEOUT_SECONDS = 6 * 3600.0
@@ -76,8 +76,8 @@ class Engine:
     ) -> None:
         self._path = path
         self._timeout_seconds = timeout_seconds
-        self._deadline = _Deadline(now)
-        self._connection = _Connection(path, self._deadline)
+        self._deadline = Deadline(now)
+        self._connection = Connection(path, self._deadline)
         self._prefix: str | None = None
         self._podman = ""
         """The version of Podman; empty for Docker."""
@@ -419,77 +419,6 @@ class Engine:
             return TimedOut(f"{self._path} has not answered in time")
         reason = (error.strerror if isinstance(error, OSError) else None) or str(error) or type(error).__name__
         return Unreachable(f"cannot reach the container engine at {self._path}: {reason}")
-
-
-class _Deadline:
-    """When the current call has to end."""
-
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now = now
-        self._at: float | None = None
-        self._idle_seconds = 0.0
-
-    def start(self, seconds: float, idle_seconds: float | None = None) -> None:
-        """`idle_seconds` also limits each single read."""
-        self._at, self._idle_seconds = self._now() + seconds, idle_seconds or seconds
-
-    def lift(self) -> None:
-        self._at = None
-
-    def next_timeout(self) -> float | None:
-        """The timeout for the next socket operation. Raises TimeoutError once the deadline has passed."""
-        if self._at is None:
-            return None
-        left = self._at - self._now()
-        if left <= 0:
-            raise TimeoutError
-        return min(left, self._idle_seconds)
-
-
-class _Socket(socket.socket):
-    """Enforces the deadline below http.client, where one read may be any number of reads from the socket."""
-
-    def __init__(self, deadline: _Deadline) -> None:
-        super().__init__(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._deadline = deadline
-
-    def recv_into(self, *arguments: Any, **options: Any) -> int:
-        self.settimeout(self._deadline.next_timeout())
-        return super().recv_into(*arguments, **options)
-
-    def sendall(self, *arguments: Any) -> None:
-        self.settimeout(self._deadline.next_timeout())
-        super().sendall(*arguments)
-
-
-class _Connection(HTTPConnection):
-    def __init__(self, path: Path, deadline: _Deadline) -> None:
-        super().__init__("engine")
-        self._path = path
-        self._deadline = deadline
-        self._is_cut = False
-
-    def connect(self) -> None:
-        self.sock = _Socket(self._deadline)
-        self.sock.settimeout(self._deadline.next_timeout())
-        if self._is_cut:
-            raise ConnectionAbortedError
-        self.sock.connect(str(self._path))
-
-    def send_all(self, data: bytes) -> None:
-        """Send the whole input of a stream, and end it. An engine that does not read it to its end is no error."""
-        stream = self.sock
-        if stream is not None:
-            with suppress(OSError):
-                stream.sendall(data)
-                stream.shutdown(socket.SHUT_WR)
-
-    def cut(self) -> None:
-        self._is_cut = True
-        pending = self.sock
-        if pending is not None:
-            with suppress(OSError):
-                pending.shutdown(socket.SHUT_RDWR)
 
 
 def _encode(body: Mapping[str, Any] | bytes | None) -> tuple[bytes | None, dict[str, str]]:

@@ -11,13 +11,14 @@ import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import anyio
 from anyio import to_thread
 
+from rmctl.agent.http_client import fetch
 from rmctl.agent.jobs.environment import url_host
 from rmctl.agent.jobs.pinning import inherited_affinity
 from rmctl.agent.order import Probe
@@ -96,12 +97,9 @@ def _http(url: str, target: ProbeTarget) -> ProbeResult:
         url = f"http://{url_host(target.address)}:{target.port}{url}"
     try:
         parts = urlsplit(url)
-        connection = HTTPConnection(parts.hostname or target.address, parts.port or 80, timeout=ANSWER_SECONDS)
-        try:
-            connection.request("GET", (parts.path or "/") + (f"?{parts.query}" if parts.query else ""))
-            status = connection.getresponse().status
-        finally:
-            connection.close()
+        address = (parts.hostname or target.address, parts.port or 80)
+        path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+        status, _ = fetch(address, "GET", path, {}, timeout_seconds=ANSWER_SECONDS, max_bytes=0)
     except TimeoutError:
         return f"{url} timed out"
     except (OSError, HTTPException, ValueError) as error:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import resource
+import select
 import socket
+from contextlib import suppress
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -13,6 +15,7 @@ from threading import Thread
 import anyio
 import pytest
 
+from rmctl.agent.jobs import probes
 from rmctl.agent.jobs.probes import Inconclusive, ProbeTarget, run_probe
 from rmctl.agent.order import Probe
 from tests.support.agent_world import gone
@@ -27,6 +30,14 @@ class Page(BaseHTTPRequestHandler):
 
     def log_message(self, *_: object) -> None:
         pass
+
+
+class EndlessHeader(Page):
+    def do_GET(self) -> None:
+        with suppress(OSError):
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nX-Endless: ")
+            while not select.select([self.connection], [], [], 0.01)[0]:  # until the client disconnects
+                self.wfile.write(b"x")
 
 
 class Server6(HTTPServer):
@@ -53,6 +64,15 @@ async def test_a_page_is_found_at_an_address_of_either_family(
         Thread(target=pages.handle_request, daemon=True).start()
         target = ProbeTarget(tmp_path, {}, address, pages.server_address[1])
         assert await run_probe(Probe(http="/"), target) is None
+
+
+async def test_the_timeout_covers_the_whole_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(probes, "ANSWER_SECONDS", 0.1)
+    with HTTPServer(("127.0.0.1", 0), EndlessHeader) as pages:
+        Thread(target=pages.handle_request, daemon=True).start()
+        url = f"http://127.0.0.1:{pages.server_port}/"
+        with anyio.fail_after(60):
+            assert await run_probe(Probe(http=url), ProbeTarget(tmp_path, {}, "127.0.0.1", 0)) == f"{url} timed out"
 
 
 @pytest.mark.parametrize("probe", [Probe(exec=("true",)), Probe(tcp=1), Probe(http="/")], ids=["exec", "tcp", "http"])

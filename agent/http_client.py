@@ -1,0 +1,104 @@
+"""The agent's HTTP connections, over TCP or a unix socket, with a deadline for the whole call.
+
+Every container's runner process loads this module, so it uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+
+class Deadline:
+    """When the current call has to end."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._at: float | None = None
+        self._idle_seconds = 0.0
+
+    def start(self, seconds: float, idle_seconds: float | None = None) -> None:
+        """`idle_seconds` also limits each single read."""
+        self._at, self._idle_seconds = self._now() + seconds, idle_seconds or seconds
+
+    def lift(self) -> None:
+        self._at = None
+
+    def next_timeout(self) -> float | None:
+        """The timeout for the next socket operation. Raises TimeoutError once the deadline has passed."""
+        if self._at is None:
+            return None
+        left = self._at - self._now()
+        if left <= 0:
+            raise TimeoutError
+        return min(left, self._idle_seconds)
+
+
+class Connection(HTTPConnection):
+    """`address` is the path of a container engine's socket, or a host and port."""
+
+    def __init__(self, address: Path | tuple[str, int], deadline: Deadline) -> None:
+        super().__init__(*(("engine", None) if isinstance(address, Path) else address))
+        self._address = address
+        self._deadline = deadline
+        self._is_cut = False
+
+    def connect(self) -> None:
+        if isinstance(self._address, Path):
+            self.sock = _Socket(self._deadline, socket.socket(socket.AF_UNIX))
+            self.sock.settimeout(self._deadline.next_timeout())
+            if self._is_cut:
+                raise ConnectionAbortedError
+            self.sock.connect(str(self._address))
+        else:
+            self.sock = _Socket(self._deadline, socket.create_connection(self._address, self._deadline.next_timeout()))
+
+    def send_all(self, data: bytes) -> None:
+        """Send the whole input of a stream, and end it. The peer need not read all of it."""
+        if (stream := self.sock) is not None:
+            with suppress(OSError):
+                stream.sendall(data)
+                stream.shutdown(socket.SHUT_WR)
+
+    def cut(self) -> None:
+        """End the current call from another thread. A unix socket is not connected again."""
+        self._is_cut = True
+        if (stream := self.sock) is not None:
+            with suppress(OSError):
+                stream.shutdown(socket.SHUT_RDWR)
+
+
+class _Socket(socket.socket):
+    """Enforces the deadline below http.client, where one read may be any number of reads from the socket."""
+
+    def __init__(self, deadline: Deadline, plain: socket.socket) -> None:
+        super().__init__(fileno=plain.detach())
+        self._deadline = deadline
+
+    def recv_into(self, *arguments: Any, **options: Any) -> int:
+        self.settimeout(self._deadline.next_timeout())
+        return super().recv_into(*arguments, **options)
+
+    def sendall(self, *arguments: Any) -> None:
+        self.settimeout(self._deadline.next_timeout())
+        super().sendall(*arguments)
+
+
+def fetch(
+    address: tuple[str, int], method: str, path: str, headers: Mapping[str, str], timeout_seconds: float, max_bytes: int
+) -> tuple[int, bytes]:
+    """The status and the start of the body. Raises TimeoutError, OSError, HTTPException or ValueError.
+
+    The timeout cannot interrupt name resolution.
+    """
+    deadline = Deadline()
+    deadline.start(timeout_seconds)
+    with closing(Connection(address, deadline)) as connection:
+        connection.request(method, path, headers=headers)
+        with connection.getresponse() as response:
+            return response.status, response.read(max_bytes)
