@@ -18,7 +18,6 @@ import anyio
 import structlog
 
 from rmctl.agent import signals
-from rmctl.agent.container import run_below_init
 from rmctl.agent.containers.images import Images
 from rmctl.agent.errors import AgentError, JoinRefused, SettingsRefused, root_cause
 from rmctl.agent.hardware import device_file, inventory
@@ -67,7 +66,7 @@ log = structlog.get_logger()
 def main(settings: AgentSettings) -> int:
     """Run until SIGTERM or SIGINT and return the exit code. An error is printed as one line on stderr."""
     signals.reset_inherited()
-    return run_below_init(lambda: _main(settings))
+    return signals.run_below_init(lambda: _main(settings))
 
 
 def stop_jobs(data: Path) -> int:

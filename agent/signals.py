@@ -1,10 +1,13 @@
-"""Keeps the signal settings that the agent has inherited away from the processes that it starts."""
+"""The agent's signal handling: resets inherited settings, and acts as init when the agent is process 1."""
 
 from __future__ import annotations
 
+import os
 import signal
+from collections.abc import Callable
 
 RESTORED_BY_SUBPROCESS = (signal.SIGPIPE, signal.SIGXFSZ)
+FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 def reset_inherited() -> None:
@@ -17,3 +20,25 @@ def reset_inherited() -> None:
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, signal.SIG_DFL if number == signal.SIGCHLD else lambda *_: None)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def run_below_init(run: Callable[[], int]) -> int:
+    """Run the agent and return its exit code.
+
+    As process 1, do so in a child, and meanwhile reap the orphans that the kernel hands over and forward signals.
+    """
+    if os.getpid() != 1:
+        return run()
+    signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)
+    agent = os.fork()
+    if agent != 0:
+        for number in FORWARDED:
+            signal.signal(number, lambda received, _frame: os.kill(agent, received))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
+    if agent == 0:
+        return run()
+    while True:
+        pid, status = os.wait()
+        if pid == agent:
+            code = os.waitstatus_to_exitcode(status)
+            return code if code >= 0 else 128 - code

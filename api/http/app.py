@@ -19,7 +19,7 @@ from rmctl.api.http.kubernetes import access_reviews
 from rmctl.api.http.kubernetes.events import CoreEventRoutes
 from rmctl.api.http.kubernetes.nodes import CoreNodeRoutes
 from rmctl.api.http.metrics import Metrics
-from rmctl.api.http.middleware import AuthMiddleware
+from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
 from rmctl.api.http.operations import routes as operations
 from rmctl.api.http.operations.definitions import DefinitionRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
@@ -36,7 +36,6 @@ from rmctl.api.http.resources.logs import LogRoutes
 from rmctl.api.http.resources.planning import PlanRoutes
 from rmctl.api.http.resources.records import RecordRoutes
 from rmctl.api.http.services import Services
-from rmctl.api.http.shadowed_kinds import ShadowedKindsMiddleware
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.validation import Invalid

@@ -1,4 +1,4 @@
-"""The middleware of the HTTP application: authentication, raw paths, the version header and request counts."""
+"""The middleware of the HTTP application: authentication, paths, the version header and request counts."""
 
 from __future__ import annotations
 
@@ -7,16 +7,17 @@ import base64
 import binascii
 import hashlib
 import hmac
+import re
 from collections.abc import Awaitable, Callable
 
 import structlog
+from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rmctl.api.http import messages, roles
 from rmctl.api.http.audit import RefusedRequests
-from rmctl.api.http.client_versions import version_header
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.metrics import Metrics
 from rmctl.api.http.pages import session
@@ -25,6 +26,8 @@ from rmctl.api.http.pages.routes import refused
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
+from rmctl.resources import registry
+from rmctl.resources.names import BUILT_IN_PREFIX, STORED_NAMES_HEADER
 from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.auth.api_tokens import Purpose
 from rmctl.store.db.transaction import Tx
@@ -33,6 +36,10 @@ from rmctl.store.queue import hashed
 PROXY = b"rmctl-door"
 OWNER = Caller("owner")
 """The caller on a unix socket that does not say which user it is."""
+STRICT_CLIENT = (b"user-agent", b"rmctl/0.1.0")
+"""This client refuses a server with another minor version, although the API still serves it."""
+PLURAL_IN_PATH = re.compile(r"^(/apis/rmctl/v1/(?:namespaces/[^/]+/)?)([a-z-]+)(?=/|$)")
+KIND_IN_QUERY = re.compile(r"((?:^|&)for=)([a-z-]+)(?=/|%2[Ff])")
 log = structlog.get_logger("rmctl.http")
 
 
@@ -263,3 +270,35 @@ def request_token(scope: Scope) -> bytes:
 def certificate_key(der: bytes) -> str:
     """The secret under which a client certificate is stored."""
     return f"certificate:{hashlib.sha256(der).hexdigest()}"
+
+
+def version_header(scope: Scope, version: str) -> bytes:
+    """The real version, except for the clients that would refuse it. `/version` reports the real one to all."""
+    return b"0.1.0" if STRICT_CLIENT in map(tuple, scope["headers"]) else version.encode()
+
+
+class ShadowedKindsMiddleware:
+    """Routes a kind's name to the custom kind that shadows it, or to the built-in kind.
+
+    It replaces the kind in the path, and in the `for` parameter of records, with its stored name.
+    """
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http" and _needs_resolving(scope):
+            path = PLURAL_IN_PATH.sub(_resolved, raw_path(scope))
+            query = KIND_IN_QUERY.sub(_resolved, scope["query_string"].decode("latin-1"))
+            scope = {**scope, "path": path, "raw_path": path.encode("latin-1"), "query_string": query.encode("latin-1")}
+        await self._app(scope, receive, send)
+
+
+def _needs_resolving(scope: Scope) -> bool:
+    return bool(registry.SHADOWED or BUILT_IN_PREFIX in scope["path"]) and STORED_NAMES_HEADER not in Headers(
+        scope=scope
+    )
+
+
+def _resolved(match: re.Match[str]) -> str:
+    return match[1] + registry.resolve(match[2])

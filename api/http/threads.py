@@ -11,14 +11,13 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
-from rmctl.api.http.pending_writes import await_write
 from rmctl.api.http.problems import Problem, TimedOut
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
-from rmctl.store.errors import Failed, RehearsalOutdated
+from rmctl.store.errors import Failed, OutcomeUnknown, RehearsalOutdated
 from rmctl.store.store import Store
 
 T = TypeVar("T")
@@ -35,6 +34,7 @@ DRAFT_SECONDS = 50.0
 SLICE_SECONDS = 0.05
 """The CPU time that a draft gets between two waits for the writer."""
 YIELD_SECONDS = 0.25
+WRITE_CHECK_SECONDS = 0.5
 
 
 class _Pacer:
@@ -237,3 +237,23 @@ async def changed_within(changed: asyncio.Event, seconds: float) -> bool:
     except TimeoutError:
         return False
     return True
+
+
+async def await_write(store: Store, write: asyncio.Future[T]) -> T:
+    """The result of a write that runs in a thread. Raises OutcomeUnknown if the shared database stops responding.
+
+    The thread goes on until the database tells it whether the commit was stored, so the server's memory stays right.
+    A write that was not attempted fails by itself when writes are suspended; it gets one more interval to do so.
+    """
+    if not store.server:
+        return await write
+    try:
+        while True:
+            cause = store.write_problem if store.writes_suspended else ""
+            await asyncio.wait({write}, timeout=WRITE_CHECK_SECONDS)
+            if write.done():
+                return write.result()
+            if cause and store.writes_suspended:
+                raise OutcomeUnknown(cause)
+    finally:
+        write.cancel()

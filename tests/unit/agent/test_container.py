@@ -10,7 +10,7 @@ import pytest
 APART = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
 STORY = """
 import os, select, signal, subprocess, sys
-from rmctl.agent.container import run_below_init
+from rmctl.agent.signals import run_below_init
 
 def run():
     started = subprocess.run(["sh", "-c", "sleep 0.1 >/dev/null & echo $!"], stdout=subprocess.PIPE, check=True)
