@@ -12,7 +12,7 @@ from unittest.mock import patch
 from benchmarks.cost_prices import InstanceType, Rental
 from benchmarks.cost_workloads import DAY, HOUR, Job
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.reports import Welcomed
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
@@ -33,6 +33,7 @@ from rmctl.store.store import Store
 from tests.simulation.cloud import CloudWorld, Made, Odds, Order, SimulatedCloud
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_bundle, a_job_entry
 
 BOOT_SECONDS, IDLE_SECONDS = 120, 600
@@ -87,7 +88,7 @@ class Fleet:
         self.cloud = CloudWorld(self._environment, odds, create=self._launched, destroy=self._terminated)
         self.store = Store.in_memory(self._environment)
         self.connections = Connections()
-        self.facts = AgentFacts(self.store, machine_token=_join_token)
+        self.facts = UnbatchedFacts(self.store, machine_token=_join_token)
 
     @property
     def finished(self) -> bool:

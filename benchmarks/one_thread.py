@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.figures import Figure, busy_seconds
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Report
+from rmctl.api.agents.reports import Report
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.registry import CONTROLLERS
@@ -28,6 +28,7 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fake_agents import credential_of, prepare
 
@@ -95,7 +96,7 @@ class OneThread:
         self._workers = EffectWorkers(self.store, self.fleet, clock, driver, started_at=clock.time)
         self.passes.start()
         self._workers.start()
-        self.facts = AgentFacts(self.store)
+        self.facts = UnbatchedFacts(self.store)
         self._commands: list[tuple[str, Command]] = []
         inventory = Inventory(int(vcpu * 1000), int(vcpu), 1 << 20, drivers=(Driver("process"),))
         for name in names:

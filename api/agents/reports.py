@@ -76,15 +76,8 @@ class AgentFacts:
             for node in resources.list_all(tx, "node"):
                 self._track_quiet(node)
 
-    def hello(self, hello: Hello) -> Greeting:
-        """Identify the node and store its inventory and instances."""
-        (answer,) = self.hello_all([hello])
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
-
     def hello_all(self, hellos: Sequence[Hello]) -> list[Greeting | BaseException]:
-        """Like `hello` for each of them, in one write. An error concerns its own Hello only."""
+        """Identify the nodes and store their inventories and instances in one write. Each Hello fails on its own."""
         requests = self._store.write_all([partial(self._accept, hello=hello) for hello in hellos])
         return [one.error or self._greet(hello, *one.result) for hello, one in zip(hellos, requests, strict=True)]
 
@@ -108,18 +101,8 @@ class AgentFacts:
         """Record a heartbeat of each node, by the server's clock. Silent and lost nodes are reconciled."""
         self._store.write(lambda tx: _store_heartbeats(tx, beating, frozenset(self._quiet)))
 
-    def report(self, node: str, seq: int, instance: Instance) -> StopJob | None:
-        """Store a change of one instance; a `seq` that was stored before is ignored.
-
-        Returns the command that stops the instance if it runs without capacity claimed for it.
-        """
-        (answer,) = self.report_all([Report(node, seq, instance)])
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
     def report_all(self, reports: Sequence[Report]) -> list[ReportResult]:
-        """Like `report` for each of them, in one write.
+        """Store instance changes in one write. A `seq` that was stored before is ignored.
 
         If one of them cannot be stored, none of its node is, since a node sends no report again before the last one
         that was stored. Other nodes are not affected.

@@ -129,10 +129,6 @@ class Connections:
         with self._lock:
             return node in self._streams
 
-    def nodes(self) -> frozenset[str]:
-        with self._lock:
-            return frozenset(self._streams)
-
     def unanswered(self, node: str, effect: str) -> bool:
         """Whether the command was sent on the present stream and has no answer yet."""
         with self._lock:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from rmctl.api.agents.reports import AgentFacts
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
@@ -26,6 +25,7 @@ from tests.crash.outside import Outside
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler, SimTask
 from tests.simulation.server import Promised
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_pool
 
 NODES = ("n1", "n2")
@@ -116,7 +116,7 @@ class Life:
     def _boot(self) -> None:
         self.store = Store.open(self.folder / "data", self.environment, synchronous="OFF")
         connections = Connections(lambda: Promised(self.environment.signal()))
-        facts = AgentFacts(self.store, machine_token=join_token)
+        facts = UnbatchedFacts(self.store, machine_token=join_token)
         drivers: list[EffectDriver] = [AgentDriver(connections)]
         if self.cloud is not None:
             drivers.append(MachineDriver(self.cloud, self.environment, fleet="fleet", join_token=join_token))
@@ -138,7 +138,7 @@ class Life:
         if self.cloud is not None:
             self.environment.spawn("machines", partial(self._boot_machines, self.cloud, facts, connections))
 
-    def _boot_machines(self, cloud: DurableCloud, facts: AgentFacts, connections: Connections) -> None:
+    def _boot_machines(self, cloud: DurableCloud, facts: UnbatchedFacts, connections: Connections) -> None:
         """Start the agent of each machine that stands."""
         assert self.store is not None
         started: set[str] = set()

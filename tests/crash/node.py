@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import deque
 
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts
 from rmctl.controllers.providers.agent_commands import Command
 from rmctl.controllers.providers.agents import Connections
 from rmctl.resources.records.agent_report import Driver, Inventory
@@ -16,7 +15,7 @@ from rmctl.store import effects
 from rmctl.store.store import Store
 from tests.crash.outside import Outside
 from tests.simulation.scheduler import Scheduler
-from tests.support.agent_facts import hurry
+from tests.support.agent_facts import UnbatchedFacts, hurry
 
 HEARTBEAT_SECONDS = 5.0
 LATENCY_SECONDS = 0.05
@@ -53,7 +52,7 @@ class Agent:
     def close(self, reason: str) -> None:
         """Never called: the server is always killed."""
 
-    def run(self, facts: AgentFacts, token: str) -> None:
+    def run(self, facts: UnbatchedFacts, token: str) -> None:
         self._greet(facts, token)
         last_heartbeat = self._clock.monotonic
         while True:
@@ -75,7 +74,7 @@ class Agent:
                 left = min(HEARTBEAT_SECONDS - since, HEARTBEAT_SECONDS if due is None else due)
                 self._changed.wait(max(left, LEAST_SECONDS))
 
-    def _greet(self, facts: AgentFacts, token: str) -> None:
+    def _greet(self, facts: UnbatchedFacts, token: str) -> None:
         seq = self._outside.last_seq()
         facts.hello(
             Hello(
@@ -99,7 +98,7 @@ class Agent:
         self._connections.register(self.name, self)
         hurry(facts, self.name)
 
-    def _carry_out(self, command: Command, facts: AgentFacts) -> None:
+    def _carry_out(self, command: Command, facts: UnbatchedFacts) -> None:
         """Execute a command. The command and its answer take a moment to arrive."""
         uid, _, key = command.effect.partition(":")
         with self._store.read() as tx:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.agents.messages import Hello, parse_notice
-from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.reports import Welcomed
 from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agents import AgentDriver, Connections
@@ -26,7 +26,7 @@ from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
 from tests.simulation.scheduler import SimSignal, Turn
-from tests.support.agent_facts import hurry
+from tests.support.agent_facts import UnbatchedFacts, hurry
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -97,7 +97,7 @@ class SimServer:
             scheduling=self.world.machines.scheduling,
             membership=self.membership,
         )
-        self.facts = AgentFacts(self.store, machine_token=join_token)
+        self.facts = UnbatchedFacts(self.store, machine_token=join_token)
         if self.world.cluster is None:
             self.store.subscribe(self.world.watcher.follow)
         else:

@@ -2,7 +2,27 @@
 
 from __future__ import annotations
 
-from rmctl.api.agents.reports import AgentFacts
+from rmctl.api.agents.hello import Greeting
+from rmctl.api.agents.messages import Hello
+from rmctl.api.agents.reports import AgentFacts, Report
+from rmctl.controllers.providers.agent_commands import StopJob
+from rmctl.resources.records.agent_report import Instance
+
+
+class UnbatchedFacts(AgentFacts):
+    """Sends batches of one value, and raises its error."""
+
+    def hello(self, hello: Hello) -> Greeting:
+        (greeting,) = self.hello_all([hello])
+        if isinstance(greeting, BaseException):
+            raise greeting
+        return greeting
+
+    def report(self, node: str, seq: int, instance: Instance) -> StopJob | None:
+        (result,) = self.report_all([Report(node, seq, instance)])
+        if isinstance(result, Exception):
+            raise result
+        return result
 
 
 def hurry(facts: AgentFacts, node: str) -> None:

@@ -78,10 +78,6 @@ class Watched(AgentFacts):
         self.beats += len(beating)
         self._ring()
 
-    def report(self, node: str, seq: int, instance: Instance) -> None:
-        super().report(node, seq, instance)
-        self._ring()
-
     def log_tail(self, node: str, tail: LogTail) -> None:
         super().log_tail(node, tail)
         self._ring()

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.reports import Welcomed
 from rmctl.api.http.explain.why import Reasons, why
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain
@@ -34,6 +34,7 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import effects, queue, resources
 from rmctl.store.store import Store
 from tests.simulation.cloud import Made
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.cloud_sites import Ec2, OciSite, Site
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
@@ -109,7 +110,7 @@ class CascadeStage:
         self._manager.take_over()
         self._manager.fleet.hydrate()
         self.store.add_commit_hook(self._manager.passes)
-        self._facts = AgentFacts(self.store, machine_token=join_token)
+        self._facts = UnbatchedFacts(self.store, machine_token=join_token)
         self.audit = MachineAudit(self.store, self.clock, [self.driver])
         self._booting = BootWatch(self.store, RetryingWriter(self.store, self.clock), [self.driver])
         self._poll_at = self.clock.time + POLL_SECONDS
@@ -139,7 +140,7 @@ class CascadeStage:
         while not (until and until()) and self.clock.time < end:
             self.clock.time += step
             self._follow_instances()
-            self._facts.heartbeats(sorted(self._connections.nodes()))
+            self._facts.heartbeats(sorted(filter(self._connections.connected, self.agents)))
             if self.clock.time >= self._poll_at:
                 self._poll_at = self.clock.time + POLL_SECONDS
                 self._booting.poll()

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.reports import Welcomed
 from rmctl.api.http.explain import why
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.drain_preview import preview_drain
@@ -38,7 +38,7 @@ from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.store import Store
 from tests.simulation.cloud import Made
-from tests.support.agent_facts import hurry
+from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
 
@@ -171,7 +171,7 @@ class ElasticFleet:
         self.manager.take_over()
         self.manager.fleet.hydrate()
         self.store.add_commit_hook(self.manager.passes)
-        self.facts = AgentFacts(self.store, machine_token=join_token)
+        self.facts = UnbatchedFacts(self.store, machine_token=join_token)
 
     def apply(self, name: str, document: Document) -> None:
         """Create a resource, or set these fields of its spec."""

@@ -13,7 +13,7 @@ import pytest
 from rmctl.api.agents.hello import Restored, StaleDatabase
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import Hello, JobFolder
-from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, AgentFacts, DuplicateAgents, Welcomed
+from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, DuplicateAgents, Welcomed
 from rmctl.cli.diagnosis import connections
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.names import Ref
@@ -27,6 +27,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance.epochs import Epoch
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store, notes_of
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.fake_environment import Clocked
 
@@ -52,8 +53,8 @@ def store(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
 
 
 @pytest.fixture
-def facts(store: Store) -> AgentFacts:
-    return AgentFacts(store)
+def facts(store: Store) -> UnbatchedFacts:
+    return UnbatchedFacts(store)
 
 
 def a_hello(**fields: Any) -> Hello:
@@ -100,7 +101,7 @@ def wakes(store: Store) -> Wakes:
     return Wakes(store)
 
 
-def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: AgentFacts, clock: Clocked):
+def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: UnbatchedFacts, clock: Clocked):
     hello = a_hello(inventory=replace(INVENTORY, labels={"disk": "ssd", "rmctl/evil": "1"}))
     assert facts.hello(hello) == Welcomed(fence_seconds=40.0)
     with store.read() as tx:
@@ -114,7 +115,7 @@ def test_a_hello_with_a_join_token_creates_the_node(store: Store, facts: AgentFa
     assert (known.boot_id, known.last_heartbeat, known.connected) == ("boot-1", clock.time, True)
 
 
-def test_images_are_needed_while_a_job_or_a_template_names_them(store: Store, facts: AgentFacts):
+def test_images_are_needed_while_a_job_or_a_template_names_them(store: Store, facts: UnbatchedFacts):
     def create(tx: Tx) -> None:
         resources.create(tx, Ref("template", "t", "default"), {"images": ["warm:1"], "image": "docker.io/library/own"})
         job = resources.create(tx, JOB, a_job_spec(image="web:2"))
@@ -129,7 +130,7 @@ def test_images_are_needed_while_a_job_or_a_template_names_them(store: Store, fa
     )
 
 
-def test_an_agent_without_a_credential_gets_one(facts: AgentFacts):
+def test_an_agent_without_a_credential_gets_one(facts: UnbatchedFacts):
     first = facts.hello(a_hello(credential=""))
     assert isinstance(first, Welcomed)
     assert len(first.credential) >= 43
@@ -142,7 +143,7 @@ def warnings(store: Store) -> list[tuple[str, str]]:
         return [(e.type, e.message) for e in events.list_for(tx, NODE) if e.severity == "Warning"]
 
 
-def test_two_agents_with_one_credential_cause_a_warning(store: Store, facts: AgentFacts):
+def test_two_agents_with_one_credential_cause_a_warning(store: Store, facts: UnbatchedFacts):
     for _ in range(5):
         facts.hello(a_hello())
     facts.disconnected("node-a")
@@ -152,7 +153,7 @@ def test_two_agents_with_one_credential_cause_a_warning(store: Store, facts: Age
     assert [type_ for type_, _ in warnings(store)] == ["NodeContested"]
 
 
-def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, facts: AgentFacts):
+def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, facts: UnbatchedFacts):
     for address in ("127.0.0.11", "127.0.0.11", "10.0.0.1"):
         facts.hello(a_hello(inventory=replace(INVENTORY, address=address)))
     ((type_, message),) = warnings(store)
@@ -172,27 +173,27 @@ def test_a_changed_address_is_not_stored_and_causes_a_warning(store: Store, fact
         {"join_token": OWN, "credential": TOKEN},
     ],
 )
-def test_every_invalid_credential_gets_the_same_answer(store: Store, facts: AgentFacts, wrong: dict[str, str]):
+def test_every_invalid_credential_gets_the_same_answer(store: Store, facts: UnbatchedFacts, wrong: dict[str, str]):
     assert facts.hello(a_hello(**wrong)) == NotKnown("node-a")
     with store.read() as tx:
         assert (resources.find(tx, NODE), nodes.facts(tx, "node-a")) == (None, None)
 
 
 @pytest.mark.req("B94")
-def test_a_join_token_works_once(facts: AgentFacts):
+def test_a_join_token_works_once(facts: UnbatchedFacts):
     facts.hello(a_hello())
     assert facts.hello(a_hello(credential="d" * 43)) == NotKnown("node-a")
     assert facts.hello(a_hello()) == Welcomed(fence_seconds=40.0)
 
 
 @pytest.mark.req("B94")
-def test_a_join_token_expires_after_fifteen_minutes(facts: AgentFacts, clock: Clocked):
+def test_a_join_token_expires_after_fifteen_minutes(facts: UnbatchedFacts, clock: Clocked):
     clock.time += 15 * 60
     assert facts.hello(a_hello()) == NotKnown("node-a")
 
 
 @pytest.mark.req("B95")
-def test_the_token_or_credential_of_another_node_is_refused(facts: AgentFacts):
+def test_the_token_or_credential_of_another_node_is_refused(facts: UnbatchedFacts):
     assert facts.hello(a_hello(node="node-b")) == NotAllowed("this join token is not for node node-b")
     facts.hello(a_hello())
     assert facts.hello(a_hello(node="node-b")) == NotAllowed("this credential is not for node node-b")
@@ -205,19 +206,19 @@ def test_the_token_or_credential_of_another_node_is_refused(facts: AgentFacts):
         ({"credential": "short"}, "the credential is too short: it needs at least 40 characters"),
     ],
 )
-def test_a_refused_join_leaves_the_token_valid(facts: AgentFacts, fields: dict[str, str], words: str):
+def test_a_refused_join_leaves_the_token_valid(facts: UnbatchedFacts, fields: dict[str, str], words: str):
     assert facts.hello(a_hello(**fields)) == NotAllowed(words)
     assert isinstance(facts.hello(a_hello()), Welcomed)
 
 
-def test_a_join_to_a_missing_pool_is_refused(store: Store, facts: AgentFacts):
+def test_a_join_to_a_missing_pool_is_refused(store: Store, facts: UnbatchedFacts):
     store.write(lambda tx: node_credentials.issue_join(tx, "u" * 43, "node-b"))
     hello = a_hello(node="node-b", join_token="u" * 43, credential="e" * 43)
     assert facts.hello(hello) == NotAllowed("pool default does not exist")
     assert facts.hello(replace(hello, pool="local")) == Welcomed(fence_seconds=40.0)
 
 
-def test_later_hellos_change_neither_labels_nor_address_nor_add_capacity(store: Store, facts: AgentFacts):
+def test_later_hellos_change_neither_labels_nor_address_nor_add_capacity(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     other = replace(
         INVENTORY, capacity_milli=9000, cores=2, memory_mib=9999, address="10.0.0.1", labels={"x": "y"}, capabilities=()
@@ -233,7 +234,7 @@ def test_later_hellos_change_neither_labels_nor_address_nor_add_capacity(store: 
 
 
 @pytest.mark.req("P49", "P50")
-def test_each_hello_replaces_the_driver_labels_of_the_node(store: Store, facts: AgentFacts):
+def test_each_hello_replaces_the_driver_labels_of_the_node(store: Store, facts: UnbatchedFacts):
     both = (Driver("process", "1.2", ("command",)), Driver("docker", "27.1", ("image", "command")))
     facts.hello(a_hello(inventory=replace(INVENTORY, drivers=both)))
     with store.read() as tx:
@@ -255,7 +256,9 @@ def test_each_hello_replaces_the_driver_labels_of_the_node(store: Store, facts: 
     assert labels["rmctl/cap.nvenc"] == "1"
 
 
-def test_a_report_is_stored_and_wakes_the_job_and_an_end_also_the_node(store: Store, facts: AgentFacts, wakes: Wakes):
+def test_a_report_is_stored_and_wakes_the_job_and_an_end_also_the_node(
+    store: Store, facts: UnbatchedFacts, wakes: Wakes
+):
     facts.hello(a_hello())
     uid = a_job(store)
     wakes.since()
@@ -266,7 +269,7 @@ def test_a_report_is_stored_and_wakes_the_job_and_an_end_also_the_node(store: St
 
 
 @pytest.mark.req("B107")
-def test_a_report_with_an_old_number_is_ignored(store: Store, facts: AgentFacts):
+def test_a_report_with_an_old_number_is_ignored(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello(report_seq=4))
     uid = a_job(store)
     facts.report("node-a", 6, an_instance(uid, "ready"))
@@ -275,7 +278,7 @@ def test_a_report_with_an_old_number_is_ignored(store: Store, facts: AgentFacts)
     assert stored(store, uid) == [an_instance(uid, "ready")]
 
 
-def test_an_exit_is_final_and_a_state_never_goes_back(store: Store, facts: AgentFacts):
+def test_an_exit_is_final_and_a_state_never_goes_back(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     uid = a_job(store)
     states = [("ready", {}), ("running", {}), ("exited", {"code": 3}), ("ready", {}), ("exited", {"code": 4})]
@@ -284,7 +287,7 @@ def test_an_exit_is_final_and_a_state_never_goes_back(store: Store, facts: Agent
     assert stored(store, uid) == [an_instance(uid, "exited", code=3)]
 
 
-def test_a_node_reports_only_its_own_instances(store: Store, facts: AgentFacts):
+def test_a_node_reports_only_its_own_instances(store: Store, facts: UnbatchedFacts):
     """Neither those of another node, nor those of a job without capacity there."""
     store.write(lambda tx: node_credentials.issue_join(tx, "u" * 43, "node-b", pool="local"))
     facts.hello(a_hello())
@@ -301,7 +304,7 @@ def test_a_node_reports_only_its_own_instances(store: Store, facts: AgentFacts):
 
 @pytest.mark.parametrize(("boot", "reason"), [("boot-1", "lost with its agent's memory"), ("boot-2", "node restarted")])
 def test_an_instance_that_is_missing_from_a_hello_has_exited(
-    store: Store, facts: AgentFacts, wakes: Wakes, boot: str, reason: str
+    store: Store, facts: UnbatchedFacts, wakes: Wakes, boot: str, reason: str
 ):
     facts.hello(a_hello())
     uid = a_job(store)
@@ -312,7 +315,7 @@ def test_an_instance_that_is_missing_from_a_hello_has_exited(
     assert JOB in wakes.since()
 
 
-def test_a_hello_updates_the_instances_that_it_names(store: Store, facts: AgentFacts):
+def test_a_hello_updates_the_instances_that_it_names(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
@@ -321,7 +324,7 @@ def test_a_hello_updates_the_instances_that_it_names(store: Store, facts: AgentF
     assert stored(store, uid) == [ended]
 
 
-def test_an_instance_without_a_job_or_behind_a_newer_one_is_to_be_ended(store: Store, facts: AgentFacts):
+def test_an_instance_without_a_job_or_behind_a_newer_one_is_to_be_ended(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
@@ -340,7 +343,7 @@ def test_an_instance_without_a_job_or_behind_a_newer_one_is_to_be_ended(store: S
 
 @pytest.mark.req("F219")
 def test_images_are_stored_and_wake_the_node_and_the_pulls_that_they_may_end(
-    store: Store, facts: AgentFacts, wakes: Wakes
+    store: Store, facts: UnbatchedFacts, wakes: Wakes
 ):
     facts.hello(a_hello(inventory=replace(INVENTORY, images=("a:1",))))
     pull = Effect("PullImage", "pull/1/b:1", "agents", {"image": "b:1"}, "node-a")
@@ -359,7 +362,7 @@ def test_images_are_stored_and_wake_the_node_and_the_pulls_that_they_may_end(
 
 @pytest.mark.req("B107")
 def test_a_heartbeat_has_the_servers_time_and_wakes_only_a_quiet_node(
-    store: Store, facts: AgentFacts, clock: Clocked, wakes: Wakes
+    store: Store, facts: UnbatchedFacts, clock: Clocked, wakes: Wakes
 ):
     facts.hello(a_hello())
     wakes.since()
@@ -380,7 +383,7 @@ def test_a_heartbeat_has_the_servers_time_and_wakes_only_a_quiet_node(
     assert wakes.since() == {NODE}
 
 
-def test_the_end_of_a_stream_is_stored_and_wakes_the_node(store: Store, facts: AgentFacts, wakes: Wakes):
+def test_the_end_of_a_stream_is_stored_and_wakes_the_node(store: Store, facts: UnbatchedFacts, wakes: Wakes):
     facts.hello(a_hello())
     wakes.since()
     facts.disconnected("node-a")
@@ -390,7 +393,7 @@ def test_the_end_of_a_stream_is_stored_and_wakes_the_node(store: Store, facts: A
     assert (known.connected, wakes.since()) == (False, {NODE})
 
 
-def test_the_fence_is_twenty_seconds_before_a_node_counts_as_lost(store: Store, facts: AgentFacts):
+def test_the_fence_is_twenty_seconds_before_a_node_counts_as_lost(store: Store, facts: UnbatchedFacts):
     lost = {"disconnect": {"silentSeconds": 15, "lostSeconds": 90}}
     store.write(lambda tx: resources.replace(tx, resources.get(tx, POOL), document=a_pool(**lost)))
     assert facts.hello(a_hello()) == Welcomed(fence_seconds=70.0)
@@ -400,7 +403,7 @@ def test_the_fence_is_twenty_seconds_before_a_node_counts_as_lost(store: Store, 
     ("silent", "lost", "fence", "beat"), [(15, 60, 40, 5), (4, 8, 4, 4 / 3), (15, 25, 5, 5 / 3), (1, 21, 1, 1 / 3)]
 )
 def test_three_heartbeats_fit_into_the_limits_of_the_pool(
-    store: Store, facts: AgentFacts, silent: float, lost: float, fence: float, beat: float
+    store: Store, facts: UnbatchedFacts, silent: float, lost: float, fence: float, beat: float
 ):
     """Otherwise a healthy node would count as silent between two of them, or stop its own jobs."""
     limits = {"disconnect": {"silentSeconds": silent, "lostSeconds": lost}}
@@ -410,7 +413,7 @@ def test_three_heartbeats_fit_into_the_limits_of_the_pool(
     assert (welcome.fence_seconds, welcome.heartbeat_seconds) == pytest.approx((fence, beat))
 
 
-def test_the_answer_to_a_report_stops_an_instance_without_a_claim(store: Store, facts: AgentFacts):
+def test_the_answer_to_a_report_stops_an_instance_without_a_claim(store: Store, facts: UnbatchedFacts):
     """A slow start may succeed after its job was deleted, or after its node counted as lost."""
     facts.hello(a_hello())
     uid = a_job(store)
@@ -421,7 +424,7 @@ def test_the_answer_to_a_report_stops_an_instance_without_a_claim(store: Store, 
     assert facts.report("node-a", 4, an_instance("no-such-job")) == StopJob("stray:i1", "stray", "i1")
 
 
-def test_a_hello_wakes_the_job_of_an_instance_without_a_claim(store: Store, facts: AgentFacts, wakes: Wakes):
+def test_a_hello_wakes_the_job_of_an_instance_without_a_claim(store: Store, facts: UnbatchedFacts, wakes: Wakes):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
@@ -431,7 +434,7 @@ def test_a_hello_wakes_the_job_of_an_instance_without_a_claim(store: Store, fact
     assert (welcome.superseded, JOB in wakes.since()) == (("i1",), True)
 
 
-def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store: Store, facts: AgentFacts):
+def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store: Store, facts: UnbatchedFacts):
     """Its job waits until it exits, so the server has to know it."""
     facts.hello(a_hello())
     uid = a_job(store)
@@ -448,7 +451,7 @@ def test_a_returning_node_reports_an_instance_whose_capacity_was_released(store:
     assert stored(store, uid) == [an_instance(uid)]
 
 
-def test_the_answer_to_a_hello_names_the_folders_of_deleted_jobs(store: Store, facts: AgentFacts):
+def test_the_answer_to_a_hello_names_the_folders_of_deleted_jobs(store: Store, facts: UnbatchedFacts):
     """Also if a new job has the same name."""
     uid = a_job(store)
     kept, unknown = JobFolder("default", JOB.name, uid), JobFolder("default", JOB.name)
@@ -458,7 +461,7 @@ def test_the_answer_to_a_hello_names_the_folders_of_deleted_jobs(store: Store, f
     assert (welcome.stale_folders, welcome.kept_jobs) == ((deleted, older), (uid, uid))
 
 
-def test_an_orphan_of_the_node_runs_on_until_a_hello_without_it(store: Store, facts: AgentFacts):
+def test_an_orphan_of_the_node_runs_on_until_a_hello_without_it(store: Store, facts: UnbatchedFacts):
     """An orphan that is only claimed for the node must stop too; one of another node is none of its business."""
     facts.hello(a_hello())
     uid = a_job(store)
@@ -475,7 +478,7 @@ def test_an_orphan_of_the_node_runs_on_until_a_hello_without_it(store: Store, fa
 
 def test_the_nodes_that_ran_a_job_are_told_of_its_deletion(store: Store):
     heard: list[tuple[str, JobFolder]] = []
-    facts = AgentFacts(store, lambda node, folder: heard.append((node, folder)))
+    facts = UnbatchedFacts(store, lambda node, folder: heard.append((node, folder)))
     facts.hello(a_hello())
     uid = a_job(store)
     facts.report("node-a", 1, an_instance(uid))
@@ -486,14 +489,14 @@ def test_the_nodes_that_ran_a_job_are_told_of_its_deletion(store: Store):
 
 def test_a_report_about_a_deleted_job_is_not_remembered(store: Store):
     """Only a deletion removes the entry, so it would stay forever."""
-    facts = AgentFacts(store)
+    facts = UnbatchedFacts(store)
     facts.hello(a_hello())
     facts.report("node-a", 1, an_instance("deleted", "exited"))
     facts.hello(a_hello(instances=(an_instance("deleted"),), kept=(JobFolder("default", JOB.name, "deleted"),)))
     assert facts._job_folders.remove("deleted") == frozenset()
 
 
-def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: AgentFacts):
+def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: UnbatchedFacts):
     folders = (JobFolder("default", JOB.name, a_job(store)), JobFolder("default", "b.primary.gone", "gone"))
     assert facts.find_stale_folders(folders) == folders[1:]
     store.write(lambda tx: pauses.hold_effects(tx, "restored", "me"))
@@ -512,7 +515,7 @@ def test_no_job_data_is_stale_while_effects_are_held(store: Store, facts: AgentF
     ],
 )
 def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
-    store: Store, facts: AgentFacts, seen: Epoch | None, answer: type
+    store: Store, facts: UnbatchedFacts, seen: Epoch | None, answer: type
 ):
     facts.epoch = Epoch("ours", 5)
     facts.hello(a_hello())
@@ -536,7 +539,7 @@ def test_a_hello_is_stored_only_with_the_servers_epoch_or_from_an_older_agent(
     ],
 )
 def test_doctor_reports_an_agent_of_another_database_until_the_node_connects(
-    store: Store, facts: AgentFacts, seen: Epoch, credential: str, connected: bool, expected: list[tuple[str, str]]
+    store: Store, facts: UnbatchedFacts, seen: Epoch, credential: str, connected: bool, expected: list[tuple[str, str]]
 ):
     def findings() -> list[tuple[str, str]]:
         with store.read() as tx:
@@ -552,7 +555,7 @@ def test_doctor_reports_an_agent_of_another_database_until_the_node_connects(
     assert findings() == []
 
 
-def test_only_the_first_hello_after_a_restore_excuses_a_missing_instance(store: Store, facts: AgentFacts):
+def test_only_the_first_hello_after_a_restore_excuses_a_missing_instance(store: Store, facts: UnbatchedFacts):
     facts.hello(a_hello())
     uid = a_job(store)
     facts.epoch = Epoch("ours", 5)
