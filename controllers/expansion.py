@@ -80,11 +80,6 @@ class Expected:
         )
         return tuple(dict.fromkeys(references))
 
-    @cached_property
-    def run(self) -> str:
-        """The run fingerprint of the spec."""
-        return run_fingerprint(self.spec)
-
 
 def template_names(spec: BundleSpec) -> tuple[str, ...]:
     """The templates that a bundle would read, whether they exist or not."""

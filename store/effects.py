@@ -340,11 +340,6 @@ def _keep_changed(tx: Tx, uid: str, known: tuple[EffectRecord, ...] | None, key:
         tx.keep("effects", uid, tuple(changed(one, **values) if one.key == key else one for one in known))
 
 
-def cancel(tx: Tx, claim: EffectClaim) -> EffectRecord:
-    """Reject an effect that did not happen and is no longer wanted."""
-    return answer(tx, claim, Rejected(UNWANTED, code="cancelled"))
-
-
 def release(tx: Tx, claim: EffectClaim, delay: float) -> None:
     """Give up a claim without an answer. The effect is due again after `delay` seconds."""
     _finish(tx, claim, {"available_at": tx.now + delay})

@@ -29,7 +29,6 @@ PART_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
 MERGE = "application/merge-patch+json"
-APPLY = "application/apply-patch+yaml"
 CONNECT_SECONDS = 2.5
 KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"

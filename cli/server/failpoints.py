@@ -7,22 +7,12 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Mapping
 
-from rmctl.cli.server.settings import MOVE_PHASES
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.driver import EffectDriver, Safety
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import Answer, EffectRecord, Observation
 from rmctl.store.notifications import EffectDue, EffectFinished, Reserved, ResourceWritten
 
-POINTS = (
-    "after-placement",
-    "after-intent",
-    "before-apply",
-    "after-apply",
-    "after-receipt",
-    "in-schema-migration",
-    *(f"move-{phase}" for phase in MOVE_PHASES.split("|")),
-)
 BY_NOTIFICATION = {Reserved: "after-placement", EffectDue: "after-intent", EffectFinished: "after-receipt"}
 """The failpoint that follows a commit with such a notification."""
 

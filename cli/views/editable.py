@@ -8,8 +8,6 @@ from typing import Any
 from rmctl.cli.output.formats import has_lines
 from rmctl.cli.views.wire import Document, metadata, spec
 
-KEPT_BY_SERVER = ("uid", "resourceVersion", "generation", "creationTimestamp", "deletionTimestamp", "finalizers")
-
 
 def editable(document: Document) -> Document:
     """Envelope, labels, annotations and spec, without the fields that the server manages."""

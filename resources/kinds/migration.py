@@ -14,8 +14,6 @@ from rmctl.resources.resource import Resource, Spec, Status
 MIGRATION_FINALIZER = "rmctl/migration"
 JOB_UID_LABEL = "rmctl/job-uid"
 """Label of a migration with the uid of its job."""
-DRAIN_LABEL = "rmctl/drain"
-"""Label of a migration with the node whose drain asked for it."""
 Strategy = Literal["stopThenStart", "overlap", "handover"]
 
 

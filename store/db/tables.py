@@ -492,5 +492,3 @@ streams = Table(
     Column("server", Text),
     Column("uptime", Double, nullable=False),
 )
-schema = metadata
-"""All tables."""

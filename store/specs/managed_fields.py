@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from sqlalchemy import bindparam, delete, select
+from sqlalchemy import bindparam, select
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document, canonical
@@ -25,7 +25,6 @@ _upsert = prepared(
         index_elements=["uid", "manager"], set_={"document": _put.excluded.document, "at": _put.excluded.at}
     )
 )
-_delete = prepared(delete(table).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")))
 
 
 def find(tx: Tx, uid: str, manager: str) -> Document | None:
@@ -44,10 +43,6 @@ def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
     """Store documents that are canonical JSON already, by manager."""
     for manager, text in rows.items():
         tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now}, uid, (uid, manager))
-
-
-def forget(tx: Tx, uid: str, manager: str) -> None:
-    tx.write(_delete, {"u": uid, "m": manager})
 
 
 def texts(tx: Tx, uid: str) -> dict[str, str]:

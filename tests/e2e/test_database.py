@@ -13,7 +13,7 @@ import pytest
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
-from rmctl.store.db.tables import schema
+from rmctl.store.db.tables import metadata as schema
 from rmctl.store.store import Store
 from tests.architecture.tree import ROOT
 from tests.support.builders import POOL, a_bundle, a_pool

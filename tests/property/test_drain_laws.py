@@ -28,7 +28,7 @@ from rmctl.store import effects, nodes, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import prepare
-from rmctl.store.db.tables import schema
+from rmctl.store.db.tables import metadata as schema
 from rmctl.store.errors import Conflict, InsufficientCapacity
 from rmctl.store.moving import drains
 from rmctl.store.store import Store

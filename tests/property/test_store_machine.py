@@ -21,7 +21,7 @@ from rmctl.store import changes, queue, resources
 from rmctl.store.db import tables
 from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import prepare
-from rmctl.store.db.tables import schema
+from rmctl.store.db.tables import metadata as schema
 from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict
 from rmctl.store.queue import LEASE_SECONDS, Claim

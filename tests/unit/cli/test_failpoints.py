@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.cli.server.failpoints import POINTS, Failpoint
-from rmctl.cli.server.settings import read
+from rmctl.cli.server.failpoints import Failpoint
+from rmctl.cli.server.settings import MOVE_PHASES, read
 from rmctl.resources.validation import Invalid
 from rmctl.store.notifications import EffectDue, EffectFinished
 
+POINTS = (
+    "after-placement",
+    "after-intent",
+    "before-apply",
+    "after-apply",
+    "after-receipt",
+    "in-schema-migration",
+    *(f"move-{phase}" for phase in MOVE_PHASES.split("|")),
+)
 DUE = EffectDue("agents", 0.0)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import expand
+from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.service_jobs import expand_service
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -26,4 +26,6 @@ def test_job_specs_and_run_fingerprints_are_unchanged(case: dict[str, Any]) -> N
         jobs = expand("web", BundleSpec.model_validate(case["spec"]), templates)
     else:
         jobs = (expand_service("web", NodeServiceSpec.model_validate(case["spec"]), templates),)
-    assert canonical([{"spec": job.document, "run": job.run} for job in jobs]) == canonical(case["jobs"])
+    assert canonical([{"spec": job.document, "run": run_fingerprint(job.spec)} for job in jobs]) == canonical(
+        case["jobs"]
+    )

@@ -11,7 +11,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect import Effect, Rejected
 from rmctl.resources.records.event import Event
 from rmctl.store import changes, effects, events, queue, resources
 from rmctl.store.db.tables import resources as table
@@ -66,7 +66,7 @@ def test_the_same_name_again_has_a_new_uid_and_inherits_nothing(store: Store) ->
     first = create(store)
     store.write(lambda tx: effects.record(tx, first, Effect("StartJob", "start/1/1", "agents", {})))
     claim = store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=lambda: "t"))[0]
-    store.write(lambda tx: effects.cancel(tx, claim))
+    store.write(lambda tx: effects.answer(tx, claim, Rejected("no")))
     assert store.write(lambda tx: resources.request_deletion(tx, first)) is None
     second = create(store)
     assert second.uid != first.uid
