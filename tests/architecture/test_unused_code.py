@@ -1,0 +1,72 @@
+"""The source contains no function, class, method or constant that only tests use."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+from rmctl.cli.command_table import VERBS
+from tests.architecture.tree import PACKAGES, ROOT, files, modules, shown
+
+PUBLIC = ("rmctl/", "controllers/definitions/sdk/", "controllers/definitions/shipped/")
+"""Users' programs call these, or the server loads them as it does users' files."""
+LOADED_BY_NAME = {"cli/demo/cloud.py: run", "cli/server/main.py: run", "store/cluster/postgres/dialect.py: Dialect"}
+CALLED_BY_LIBRARIES = re.compile(
+    r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|capture_signals|collect|emit|find_spec|get_data|get_filename"
+    r"|handle_error|log_message|processing_version"
+)
+
+# The formatter fixes the layout, so patterns suffice, and they are several times faster than syntax trees.
+LONG_STRING = re.compile(r"(f?)(\"{3}|'{3}).*?\2", re.DOTALL)
+REGISTERED = re.compile(r"^ *@(?:\w*app\.\w+|\w+_validator)\(.*?def \w+", re.MULTILINE | re.DOTALL)
+TOP_LEVEL = re.compile(r"^(?:(?:async def|def|class) (\w+)|(\w+(?:, \w+)*)(?:: [^=\n]+)? = )", re.MULTILINE)
+METHOD = re.compile(r"^    (?:async )?def (\w+)", re.MULTILINE)
+CLASS_BODY = re.compile(r"^class .*?(?=^[^\s)]|\Z)", re.MULTILINE | re.DOTALL)
+IMPORT = re.compile(r"from (rmctl[\w.]*) import (\([^)]*\)|.*)")
+
+
+def test_every_definition_is_used_by_the_source() -> None:
+    """Top-level names are resolved through imports. A method counts as used if any attribute has its name."""
+    templates = (path.read_text(encoding="utf-8") for path in files(ROOT / "api") if path.suffix == ".html")
+    used = {f"{verb.module}.{verb.attribute}" for verb in VERBS.values()}
+    used.update(attribute for template in templates for attribute in re.findall(r"\.\w+", template))
+    defined: dict[str, str] = {}
+    for path in modules(*PACKAGES):
+        code = LONG_STRING.sub(interpolations, path.read_text(encoding="utf-8"))
+        used.update(references(code))
+        if not shown(path).startswith(PUBLIC):
+            defined.update(definitions(path, code))
+    assert {name for name, reference in defined.items() if reference not in used} == LOADED_BY_NAME
+
+
+def interpolations(string: re.Match[str]) -> str:
+    """The only code in a docstring or a template."""
+    return " ".join(re.findall(r"\{.*\}", string[0])) if string[1] else ""
+
+
+def definitions(path: Path, code: str) -> Iterator[tuple[str, str]]:
+    """Everything that needs a use outside its module, each with the reference that would be that use."""
+    file = shown(path)
+    module = "rmctl." + file.removesuffix(".py").replace("/", ".")
+    words = Counter(re.findall(r"(?<![\w.])\w+", code))
+    code = REGISTERED.sub("", code)
+    for function, constants in TOP_LEVEL.findall(code):
+        for name in (function or constants).split(", "):
+            if words[name] == 1 and name not in ("_", "__all__"):
+                yield f"{file}: {name}", f"{module}.{name}"
+    for name in METHOD.findall("".join(CLASS_BODY.findall(code))):
+        if not CALLED_BY_LIBRARIES.fullmatch(name):
+            yield f"{file}: {name}", f".{name}"
+
+
+def references(code: str) -> Iterator[str]:
+    """The full names of imports and of their attributes, and `.NAME` for every attribute."""
+    yield from re.findall(r"\.\w+", code)
+    imports: dict[str, str] = {}
+    for module, names in IMPORT.findall(code):
+        for name, alias in re.findall(r"(\w+)(?: as (\w+))?", names):
+            imports[alias or name] = f"{module}.{name}"
+            yield f"{module}.{name}"
+    yield from (f"{imports[name]}.{member}" for name, member in re.findall(r"\b(\w+)\.(\w+)", code) if name in imports)
