@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -11,13 +10,13 @@ import structlog
 
 from rmctl.controllers.definitions.files.discovery import Folders
 from rmctl.controllers.definitions.files.shared_modules import find_modules
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import registry
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import Failed
+from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.definitions")
@@ -31,25 +30,21 @@ class FileWatch:
 
     def __init__(self, store: Store, environment: Environment, folders: Folders, watched: Watched) -> None:
         self._store = store
-        self._environment = environment
         self._folders = folders
         self._watched = watched
-        self._patience = RetryingWriter(store, environment)
-        self._stopped = environment.signal()
+        self._writer = RetryingWriter(store, environment)
         self._seen: Mapping[Path, object] = {}
-        self._task: Task | None = None
+        self._task = PeriodicTask(environment, "definition-files", self.check_files, CHECK_SECONDS)
 
     def start(self) -> None:
         """Enqueue every resource of a custom kind, since files may have changed while the server was down."""
         self._seen = _definition_stamps(self._folders.paths())
-        self._patience.write(_wake_all)
-        self._task = self._environment.spawn("definition-files", self._run)
+        self._writer.write(_wake_all)
+        self._task.start()
 
     def stop(self) -> None:
-        self._stopped.set()
-        self._patience.stop()
-        if self._task is not None:
-            self._task.join(5.0)
+        self._writer.stop()
+        self._task.stop()
 
     def check_files(self) -> None:
         now = _definition_stamps(self._folders.paths())
@@ -63,12 +58,7 @@ class FileWatch:
             registry.search_definitions()
             log.info("definitions changed", kinds=sorted(changed))
         if changed or users:
-            self._patience.write(partial(_wake, kinds=changed, users=users))
-
-    def _run(self) -> None:
-        while not self._stopped.wait(CHECK_SECONDS):
-            with suppress(Failed):
-                self.check_files()
+            self._writer.write(partial(_wake, kinds=changed, users=users))
 
 
 def _definition_stamps(paths: frozenset[Path]) -> dict[Path, object]:

@@ -1,0 +1,59 @@
+"""A background task that calls a function at intervals."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rmctl.store.environment import Environment, Task
+from rmctl.store.errors import Failed
+
+STOP_TIMEOUT_SECONDS = 5.0
+
+
+class PeriodicTask:
+    """Calls `work`, waits for `interval_seconds` or for the seconds that it returned, and repeats.
+
+    If the store refuses a write, the next call continues the work. Any other exception is a bug and reaches the
+    environment: production logs it and restarts the task, and the simulation reports a violation.
+    """
+
+    def __init__(
+        self, environment: Environment, name: str, work: Callable[[], float | None], interval_seconds: float
+    ) -> None:
+        self._environment = environment
+        self._name = name
+        self._work = work
+        self._interval_seconds = interval_seconds
+        self._wakeup = environment.signal()
+        self._stopped = False
+        self._task: Task | None = None
+
+    def start(self, *, immediately: bool = False) -> None:
+        """By default the first call follows after one interval."""
+        self._task = self._environment.spawn(self._name, lambda: self._run(immediately=immediately))
+
+    def trigger(self) -> None:
+        """Skip the current wait, or the next one if `work` is running. Thread-safe."""
+        self._wakeup.set()
+
+    def stop(self) -> None:
+        """Wait for the current call to return, and make no further one."""
+        self._stopped = True
+        self._wakeup.set()
+        if self._task is not None:
+            self._task.join(STOP_TIMEOUT_SECONDS)
+
+    def _run(self, *, immediately: bool) -> None:
+        if not immediately:
+            self._wait(None)
+        while not self._stopped:
+            self._wakeup.clear()
+            try:
+                delay_seconds = self._work()
+            except Failed:
+                delay_seconds = None
+            self._wait(delay_seconds)
+
+    def _wait(self, seconds: float | None) -> None:
+        if not self._stopped:  # `_run` may have cleared the signal that `stop` set
+            self._wakeup.wait(self._interval_seconds if seconds is None else seconds)
