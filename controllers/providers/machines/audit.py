@@ -7,6 +7,7 @@ are named and left alone.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from rmctl.controllers.machine_requests import ENDED_ANNOTATION, Machine, Machin
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, lacks_zone, record_end, record_zone
 from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.supply import Supply
 from rmctl.resources.instants import instant
@@ -31,8 +33,7 @@ from rmctl.resources.records.machine import NewMachine
 from rmctl.resources.resource import Resource
 from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import Failed
+from rmctl.store.environment import Environment
 from rmctl.store.maintenance.capacity_audit import Finding
 from rmctl.store.moving import machines
 from rmctl.store.store import Store
@@ -92,20 +93,16 @@ class MachineAudit:
         self._every_seconds = every_seconds
         self._patience = RetryingWriter(store, environment)
         self._booting = BootWatch(store, self._patience, drivers)
-        self._signal = environment.signal()
-        self._stopping = False
-        self._task: Task | None = None
+        self._settle_at = -math.inf
+        self._task = PeriodicTask(environment, "machine-audit", self._poll, min(POLL_SECONDS, every_seconds))
 
     def start(self) -> None:
         if self._drivers:
-            self._task = self._environment.spawn("machine-audit", self._run)
+            self._task.start(immediately=True)
 
     def stop(self) -> None:
-        self._stopping = True
         self._patience.stop()
-        self._signal.set()
-        if self._task is not None:
-            self._task.join(5.0)
+        self._task.stop()
 
     def prepare(self) -> None:
         """Settle once before anything is placed if effects are held, as on a restored server.
@@ -126,7 +123,8 @@ class MachineAudit:
                 node.spec.provider != "agent" and lacks_zone(node) for node in resources.list_all(tx, "node")
             )
         if any(one.kind in ("orphan", "ended") for one in found) or lack_zones:
-            self._signal.set()
+            self._settle_at = -math.inf
+            self._task.trigger()
         return tuple(one.finding for one in found)
 
     def settle(self) -> tuple[Finding, ...]:
@@ -138,17 +136,11 @@ class MachineAudit:
             log.warning("machines differ from the store", kind=one.kind, node=one.node, message=one.message)
         return tuple(found)
 
-    def _run(self) -> None:
-        requested, settle_at = True, 0.0
-        while not self._stopping:
-            with suppress(Failed):  # only after `stop`
-                if requested or self._environment.monotonic() >= settle_at:
-                    self._signal.clear()
-                    settle_at = self._environment.monotonic() + self._every_seconds
-                    self.settle()
-                self._booting.poll()
-            if not self._stopping:
-                requested = self._signal.wait(min(POLL_SECONDS, self._every_seconds))
+    def _poll(self) -> None:
+        if (now := self._environment.monotonic()) >= self._settle_at:
+            self._settle_at = now + self._every_seconds
+            self.settle()
+        self._booting.poll()
 
     def _list(self) -> list[Region]:
         """Before the records are read: a machine is on record before it is launched."""
