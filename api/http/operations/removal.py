@@ -10,8 +10,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
 from rmctl.api.http.operations.reconcile import action_paths, requested_ref
-from rmctl.api.http.problems import conflict, not_found
-from rmctl.api.http.resources import rules
+from rmctl.api.http.resources import rules, writes
 from rmctl.api.http.resources.references import warn_of_lost_volumes
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
@@ -50,11 +49,7 @@ def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Docume
     Raises NotFound, a conflict if the uid differs, and the problems of a deletion.
     """
     resource_rows.repair_rows(tx, ref)
-    live = resources.find(tx, ref)
-    if live is None:
-        raise not_found(ref)
-    if uid is not None and uid != live.uid:
-        raise conflict(ref, f"has been deleted and created again (have uid {uid}, now {live.uid})")
+    live = writes.get_live(tx, ref, uid)
     if not live.deleting or live.ref.kind == "node":  # a node that is being deleted may still have jobs
         rules.check_deletion(tx, live, now=True)
     warnings = warn_of_lost_volumes(tx, live)

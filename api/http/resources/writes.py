@@ -238,15 +238,21 @@ def delete(
 
     Returns the resource before the call, and after it; None if it was removed at once.
     """
+    live = get_live(tx, ref, uid)
+    if resource_version is not None and resource_version != live.resource_version:
+        raise stale(ref, resource_version, live.resource_version)
+    rules.check_deletion(tx, live)
+    return live, resources.request_deletion(tx, live)
+
+
+def get_live(tx: Tx, ref: Ref, uid: str | None) -> Stored:
+    """Raises a problem if the resource is missing, or does not have the `uid` that the caller expects."""
     live = resources.find(tx, ref)
     if live is None:
         raise not_found(ref)
     if uid is not None and uid != live.uid:
         raise conflict(ref, f"has been deleted and created again (have uid {uid}, now {live.uid})")
-    if resource_version is not None and resource_version != live.resource_version:
-        raise stale(ref, resource_version, live.resource_version)
-    rules.check_deletion(tx, live)
-    return live, resources.request_deletion(tx, live)
+    return live
 
 
 def refuse_orphans(tx: Tx, ref: Ref) -> None:
