@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 
 import structlog
 
 from rmctl.controllers.runtime.clock_changes import ClockChange, ClockEpoch
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.store import events, nodes, queue, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import Failed
+from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.clock")
@@ -31,22 +30,18 @@ class SilenceDetector:
 
     def __init__(self, store: Store, environment: Environment, epoch: ClockEpoch) -> None:
         self._store = store
-        self._environment = environment
         self._epoch = epoch
-        self._over = environment.signal()
-        self._patience = RetryingWriter(store, environment)
+        self._writer = RetryingWriter(store, environment)
         self._seen = 0.0
         self._reported: ClockChange | None = None
-        self._task: Task | None = None
+        self._task = PeriodicTask(environment, "hearing", self._check, CHECK_SECONDS)
 
     def start(self) -> None:
-        self._task = self._environment.spawn("hearing", self._run)
+        self._task.start()
 
     def stop(self) -> None:
-        self._over.set()
-        self._patience.stop()
-        if self._task is not None:
-            self._task.join(5.0)
+        self._writer.stop()
+        self._task.stop()
 
     def wake_silent_nodes(self) -> Sequence[str]:
         """Wake the nodes whose silence began since the last check, and return their names.
@@ -59,7 +54,7 @@ class SilenceDetector:
             now = tx.now
             fell = nodes.newly_silent(tx, after=self._seen, until=now, started=started)
         if fell:
-            self._patience.write(partial(_wake, names=fell))
+            self._writer.write(partial(_wake, names=fell))
         self._seen = now
         return fell
 
@@ -71,12 +66,10 @@ class SilenceDetector:
             direction = "forward" if change.seconds > 0 else "back"
             message = f"the clock of the server was set {direction} by {format_duration(abs(change.seconds))}"
             log.warning("the clock was changed", seconds=round(change.seconds, 3))
-            self._patience.write(partial(_add_event, event=Event("ClockChanged", message, "Warning")))
+            self._writer.write(partial(_add_event, event=Event("ClockChanged", message, "Warning")))
 
-    def _run(self) -> None:
-        while not self._over.wait(CHECK_SECONDS):
-            with suppress(Failed):
-                self.wake_silent_nodes()
+    def _check(self) -> None:
+        self.wake_silent_nodes()
 
 
 def _add_event(tx: Tx, event: Event) -> None:

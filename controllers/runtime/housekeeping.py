@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 import structlog
 
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, workflow_runs
 from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
-from rmctl.store.environment import Environment, Task
-from rmctl.store.errors import Failed
+from rmctl.store.environment import Environment
 from rmctl.store.maintenance import finished_moves, removal, retention
 from rmctl.store.maintenance.retention import Keys
 from rmctl.store.specs import generations, texts
@@ -42,24 +41,21 @@ class Housekeeping:
         self._store = store
         self._environment = environment
         self._kept = kept
-        self._over = environment.signal()
-        self._patience = RetryingWriter(store, environment)
-        self._task: Task | None = None
+        self._writer = RetryingWriter(store, environment)
+        self._task = PeriodicTask(environment, "upkeep", self._run_if_leader, kept.look_seconds)
 
     def start(self) -> None:
-        self._task = self._environment.spawn("upkeep", self._run)
+        self._task.start()
 
     def stop(self) -> None:
-        self._over.set()
-        self._patience.stop()
-        if self._task is not None:
-            self._task.join(5.0)
+        self._writer.stop()
+        self._task.stop()
 
     def run_due(self) -> None:
         """Record usage, drop old revisions and finished moves, and once a day everything else that is too old."""
-        if hurried := self._patience.write(retention.reschedule_after_clock_change):
+        if hurried := self._writer.write(retention.reschedule_after_clock_change):
             log.warning("the clock was set back", due_now=hurried)
-        self._patience.write(usage.record)
+        self._writer.write(usage.record)
         self.compact()
         self.drop_moves()
         self.drop_runs()
@@ -71,13 +67,13 @@ class Housekeeping:
     def compact(self) -> int:
         """Drop the revisions that watches can no longer ask for, and return their number."""
         dropped = 0
-        while not self._over.is_set():
-            some = self._patience.write(partial(changes.compact, keep=self._kept.revisions, most=AT_ONCE))
+        while not self._writer.over:
+            some = self._writer.write(partial(changes.compact, keep=self._kept.revisions, most=AT_ONCE))
             dropped += some
             if some < AT_ONCE:
                 break
         if dropped:
-            self._patience.write(placement_log.compact)
+            self._writer.write(placement_log.compact)
         return dropped
 
     def drop_moves(self) -> None:
@@ -85,7 +81,7 @@ class Housekeeping:
         with self._store.read() as tx:
             old = finished_moves.find(tx)
         for ref in old[:AT_ONCE]:
-            self._patience.write(partial(finished_moves.delete, ref=ref))
+            self._writer.write(partial(finished_moves.delete, ref=ref))
 
     def drop_runs(self) -> None:
         """Delete the effects of earlier runs of jobs by the clock."""
@@ -102,25 +98,23 @@ class Housekeeping:
         self._drop(effects, retention.drop_effects)
         self._drop(events, partial(retention.drop_events, before=before))
         for start in range(0, len(unused), AT_ONCE):
-            self._patience.write(partial(texts.drop, digests=unused[start : start + AT_ONCE]))
-        credentials = self._patience.write(partial(retention.drop_credentials, before=before))
-        runs = self._patience.write(partial(workflow_runs.drop_old, before=before, most=AT_ONCE))
+            self._writer.write(partial(texts.drop, digests=unused[start : start + AT_ONCE]))
+        credentials = self._writer.write(partial(retention.drop_credentials, before=before))
+        runs = self._writer.write(partial(workflow_runs.drop_old, before=before, most=AT_ONCE))
         for uid in strays:
-            self._patience.write(partial(removal.delete_orphan, uid=uid))
-        while self._patience.write(partial(generations.drop_deleted, most=AT_ONCE)) == AT_ONCE:
+            self._writer.write(partial(removal.delete_orphan, uid=uid))
+        while self._writer.write(partial(generations.drop_deleted, most=AT_ONCE)) == AT_ONCE:
             pass
-        self._patience.write(retention.note_sweep)
+        self._writer.write(retention.note_sweep)
         gone = {"effects": len(effects), "events": len(events), "credentials": credentials}
         log.debug("swept", orphans=len(strays), runs=runs, **gone)
 
     def _drop(self, keys: Keys, drop: Callable[..., None]) -> None:
         for start in range(0, len(keys), AT_ONCE):
-            self._patience.write(partial(drop, keys=keys[start : start + AT_ONCE]))
+            self._writer.write(partial(drop, keys=keys[start : start + AT_ONCE]))
 
-    def _run(self) -> None:
-        while not self._over.wait(self._kept.look_seconds):
-            with suppress(Failed):  # the next round continues
-                with self._store.read() as tx:
-                    leads = servers.leads(tx)
-                if leads:
-                    self.run_due()
+    def _run_if_leader(self) -> None:
+        with self._store.read() as tx:
+            leads = servers.leads(tx)
+        if leads:
+            self.run_due()

@@ -7,11 +7,12 @@ from contextlib import suppress
 
 import structlog
 
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.store.cluster import servers
 from rmctl.store.cluster.servers import LEASE_SECONDS, Server
 from rmctl.store.cluster.store import SharedStore
 from rmctl.store.db.transaction import Tx
-from rmctl.store.environment import Environment, Task
+from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed
 
 log = structlog.get_logger("rmctl.servers")
@@ -27,18 +28,15 @@ class Membership:
         self.server = server
         self._since = self._renewed_at = -math.inf
         """Since when the lease has had no gap, and when it was last renewed; in unix seconds."""
-        self._over = environment.signal()
-        self._task: Task | None = None
+        self._task = PeriodicTask(environment, "membership", self.renew, RENEW_SECONDS)
 
     def start(self) -> None:
         self.renew()
-        self._task = self._environment.spawn("membership", self._run)
+        self._task.start()
 
     def stop(self) -> None:
         """Give up the lease, so that the others need not wait for its end."""
-        self._over.set()
-        if self._task is not None:
-            self._task.join(5.0)
+        self._task.stop()
         with suppress(Failed):
             self._store.write(servers.leave)
 
@@ -64,8 +62,3 @@ class Membership:
         lost = servers.expire_overdue(tx)
         servers.trim(tx)
         return since, tx.now, lost
-
-    def _run(self) -> None:
-        while not self._over.wait(RENEW_SECONDS):
-            with suppress(Failed):
-                self.renew()
