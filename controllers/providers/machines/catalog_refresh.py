@@ -13,6 +13,7 @@ import structlog
 
 from rmctl.controllers.providers.machines.catalog_lookup import Lookup, look_up, memory_of, merge, with_reported_memory
 from rmctl.controllers.providers.machines.catalog_source import CatalogSource
+from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import Ref
@@ -21,8 +22,7 @@ from rmctl.resources.tier_catalog import TierCatalog, query_of
 from rmctl.store import catalogs, events, queue, resources
 from rmctl.store.catalogs import StoredCatalog
 from rmctl.store.db.transaction import Tx
-from rmctl.store.environment import Environment, Signal, Task
-from rmctl.store.errors import Failed
+from rmctl.store.environment import Environment
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.store import Store, notes_of
 
@@ -41,25 +41,26 @@ class CatalogRefresh:
         self._store = store
         self._environment = environment
         self._sources = {source.provider: source for source in sources}
-        self._signals = {provider: environment.signal() for provider in self._sources}
         self._tried: dict[tuple[str, str], int] = {}
         """By pool uid and tier, the pool generation at this server's last refresh."""
         self._reports: set[tuple[object, ...]] = set()
         """The distinct memory reports that this server has seen. A thousand equal nodes wake the task once."""
         self._stopping = False
-        self._tasks: list[Task] = []
+        self._tasks = [
+            PeriodicTask(environment, f"catalog-{name}", partial(self._refresh_with_jitter, name), STORE_RETRY_SECONDS)
+            for name in self._sources
+        ]
 
     def start(self) -> None:
         if self._sources:
             self._store.subscribe(self._committed)
-        for provider, signal in self._signals.items():
-            self._tasks.append(self._environment.spawn(f"catalog-{provider}", partial(self._run, provider, signal)))
+        for task in self._tasks:
+            task.start(immediately=True)
 
     def stop(self) -> None:
         self._stopping = True
-        self._wake()
         for task in self._tasks:
-            task.join(5.0)
+            task.stop()
 
     def refresh(self, provider: str) -> float:
         """Refresh the provider's catalogs that are due. Returns the seconds until the next one is. Raises Failed."""
@@ -90,15 +91,8 @@ class CatalogRefresh:
                 previewed[tier.name] = merge(look_up(source, query, previous, self._environment.now()), previous)
         return previewed
 
-    def _run(self, provider: str, signal: Signal) -> None:
-        while not self._stopping:
-            signal.clear()
-            try:
-                seconds = self.refresh(provider) * (1 + MAX_JITTER * self._environment.random().random())
-            except Failed:
-                seconds = STORE_RETRY_SECONDS
-            if not self._stopping:
-                signal.wait(seconds)
+    def _refresh_with_jitter(self, provider: str) -> float:
+        return self.refresh(provider) * (1 + MAX_JITTER * self._environment.random().random())
 
     def _refresh_tier(self, source: CatalogSource, pool: Pool, tier: Tier, stored: StoredCatalog | None) -> list[float]:
         """Returns when the tier's catalog is due next, if it has one."""
@@ -135,8 +129,8 @@ class CatalogRefresh:
                     pass
 
     def _wake(self) -> None:
-        for signal in self._signals.values():
-            signal.set()
+        for task in self._tasks:
+            task.trigger()
 
 
 def _is_due(stored: StoredCatalog, now: float) -> bool:
