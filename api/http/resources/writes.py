@@ -245,7 +245,7 @@ def delete(
     return live, resources.request_deletion(tx, live)
 
 
-def get_live(tx: Tx, ref: Ref, uid: str | None) -> Stored:
+def get_live(tx: Tx, ref: Ref, uid: object) -> Stored:
     """Raises a problem if the resource is missing, or does not have the `uid` that the caller expects."""
     live = resources.find(tx, ref)
     if live is None:
