@@ -77,7 +77,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "schema": Verb("rmctl.cli.commands.explain", "schema", "print the JSON Schema of manifests"),
     },
     "setup": {
-        "demo": Verb("rmctl.cli.commands.dev", "demo", "run a server, three nodes and examples on this machine"),
+        "demo": Verb("rmctl.cli.demo.commands", "demo", "run a server, three nodes and examples on this machine"),
         "server": Verb("rmctl.cli.commands.server", "app", "run a server, show its status, or stop it"),
         "agent": Verb("rmctl.cli.commands.agent", "agent", "run the agent of a node", own_flags=True),
         "open": Verb("rmctl.cli.commands.open", "open_pages", "open the web pages in a browser"),
@@ -85,7 +85,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "init": Verb("rmctl.cli.commands.init", "init", "print a manifest to start from"),
         "secret": Verb("rmctl.cli.commands.secret", "app", "set, list or delete secrets of jobs"),
         "reserve": Verb("rmctl.cli.commands.reserve", "reserve", "reserve devices and capacity for a time"),
-        "dev": Verb("rmctl.cli.commands.dev", "app", "replay a placement decision, or run a fake GitHub API"),
+        "dev": Verb("rmctl.cli.demo.commands", "app", "replay a placement decision, or run a fake GitHub API"),
         "completion": Verb("rmctl.cli.completion", "completion", "print a completion script for bash, zsh or fish"),
         "version": Verb("rmctl.cli.commands.version", "version", "print the versions of client and server"),
     },

@@ -12,7 +12,7 @@ from tests.architecture.tree import PACKAGES, ROOT, files, modules, shown
 
 PUBLIC = ("rmctl/", "controllers/definitions/sdk/", "controllers/definitions/shipped/")
 """Users' programs call these, or the server loads them as it does users' files."""
-LOADED_BY_NAME = {"cli/demo/cloud.py: run", "cli/server/main.py: run", "store/cluster/postgres/dialect.py: Dialect"}
+LOADED_BY_NAME = {"cli/server/main.py: run", "store/cluster/postgres/dialect.py: Dialect"}
 CALLED_BY_LIBRARIES = re.compile(
     r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|capture_signals|collect|emit|find_spec|get_data|get_filename"
     r"|handle_error|log_message|processing_version"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import socket
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -110,5 +109,8 @@ def demo(
 
     With --cloud, start a server and a local EC2, whose machines are agents on this machine.
     """
-    code = import_module(f"rmctl.cli.demo.{'cloud' if cloud else 'run'}").run(once=once, data=data)
-    return code if isinstance(code, int) else 0
+    if cloud:
+        from rmctl.cli.demo.cloud import run
+    else:
+        from rmctl.cli.demo.run import run
+    return run(once=once, data=data)
