@@ -56,6 +56,10 @@ class Kind:
     """Whether people may apply it; a job belongs to its bundle."""
     propose: Propose | None = None
     """Of a kind that a file defines: the check of a spec, and the status that it starts with."""
+    head_start_seconds: float = 0.0
+    """The work queue serves its keys as if they had been ready for this much longer."""
+    bulk_lane: bool = False
+    """Whether the keys of a large apply wait in the queue's bulk lane, behind the work that is under way."""
 
 
 @dataclass(frozen=True)

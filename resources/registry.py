@@ -39,9 +39,12 @@ KINDS: tuple[Kind, ...] = (
         ("intr",),
         namespaced=False,
         order=35,
+        head_start_seconds=120.0,
     ),
-    Kind("drain", "drains", Drain, DrainSpec, DrainStatus, ("dr",), namespaced=False, order=40),
-    Kind("bundle", "bundles", Bundle, BundleSpec, BundleStatus, ("bd",), order=50),
+    Kind(
+        "drain", "drains", Drain, DrainSpec, DrainStatus, ("dr",), namespaced=False, order=40, head_start_seconds=60.0
+    ),
+    Kind("bundle", "bundles", Bundle, BundleSpec, BundleStatus, ("bd",), order=50, bulk_lane=True),
     Kind(
         "node-service",
         "node-services",
