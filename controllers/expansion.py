@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.legacy_runs import is_legacy_run
 from rmctl.controllers.members import member_document, probe_problem
-from rmctl.resources.canonical_json import Document, fingerprint, without
+from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import over_template, with_defaults
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
-from rmctl.resources.kinds.job_files import JobFile, digest_of, each_field, filled_texts, nesting_problem, stored
+from rmctl.resources.kinds.job_files import JobFile, each_field, filled_texts, nesting_problem, stored
 from rmctl.resources.kinds.job_references import READY, JobReference, job_references
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.labels import SCHEDULE_LABEL, USES_OTHERS, uses_label

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from rmctl.controllers.expansion import Expected, run_fingerprint
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.images import digest_of
 
 LOCAL_BUILDS = "localhost/"

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rmctl.controllers.runtime.controller import Reader
-from rmctl.resources.kinds.image_pin import ImagePin
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource
 
 

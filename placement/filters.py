@@ -12,11 +12,9 @@ from rmctl.placement.claims import devices_on
 from rmctl.placement.context import PlanContext
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken, spoken_to
+from rmctl.resources.records.allocation import DRAINING, UNUSABLE
 
 DEDICATED = "dedicated="
-DRAINING = "draining"
-UNUSABLE = ("unreachable", "no inventory", "terminating", "not ready")
-"""The reasons of a node that cannot run anything. Node services run on all others. The ledger has the same rule."""
 Filter = Callable[[Request, NodeView, PlanContext], str | None]
 
 

@@ -10,12 +10,13 @@ from rmctl.placement.amounts import NOTHING, Amounts
 from rmctl.placement.devices.topology import WHOLE, NodeDevices
 from rmctl.placement.request import SYSTEM_PREFIX, Request
 from rmctl.resources.intervals import Hold, lasting, overlap, peak
+from rmctl.resources.records.allocation import DRAINING
 
 NO_SCHEDULE_ORDER = (
     "unreachable",
     "no inventory",
     "terminating",
-    "draining",
+    DRAINING,
     "unhealthy",
     "not ready",
     "cordoned",

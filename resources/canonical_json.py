@@ -44,8 +44,13 @@ def canonical(value: object) -> str:
 
 
 def fingerprint(value: object) -> str:
-    """SHA-256 of the canonical JSON, in hex."""
-    return hashlib.sha256(canonical(value).encode()).hexdigest()
+    """The digest of the canonical JSON."""
+    return digest_of(canonical(value))
+
+
+def digest_of(text: str) -> str:
+    """SHA-256, in hex."""
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def size(value: object) -> int:

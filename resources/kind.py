@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -41,6 +41,19 @@ class SourceChanged(Exception):
 
 
 @dataclass(frozen=True)
+class Group:
+    """Makes each resource of a kind a group that is paused together with its members.
+
+    A member names its group in the spec field that is called like the group's kind.
+    """
+
+    member_kinds: tuple[str, ...]
+    """The members that are enqueued when the group is paused or resumed."""
+    name_in: Callable[[str, Document], str]
+    """The group of a member, given its kind and its stored spec, which has no defaults."""
+
+
+@dataclass(frozen=True)
 class Kind:
     """`short` are the abbreviations that `rmctl get` takes; `order` is where `get resources` lists it."""
 
@@ -60,6 +73,17 @@ class Kind:
     """The work queue serves its keys as if they had been ready for this much longer."""
     bulk_lane: bool = False
     """Whether the keys of a large apply wait in the queue's bulk lane, behind the work that is under way."""
+    one_shot: bool = False
+    """Whether it is an operation that runs once. Those have no history, and cannot be undone."""
+    has_agent: bool = False
+    """Whether an agent creates it on connecting. It is enqueued when its agent loses its server, and never restored."""
+    unique_generations: bool = False
+    """Whether its generations name things outside the database, so that a restored backup must not reuse them."""
+    owner_of: Callable[[Ref], Ref] | None = None
+    """Derives the owner from a name, which also works before the owner has created the resource."""
+    references: Callable[[Ref, Document], Iterable[Ref]] | None = None
+    """The resources that a stored spec refers to, for `store.referrers`. An empty project matches every project."""
+    group: Group | None = None
 
 
 @dataclass(frozen=True)

@@ -103,3 +103,7 @@ class Ref(NamedTuple):
 
     def __str__(self) -> str:
         return shown(self.kind, self.name)
+
+
+def bundle_of(job: Ref) -> Ref:
+    return Ref("bundle", job.name.partition(".")[0], job.project)

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from rmctl.resources.kind import Kind, Propose
+from rmctl.resources import template_references
+from rmctl.resources.defaults import pool_of
+from rmctl.resources.kind import Group, Kind, Propose
 from rmctl.resources.kinds.alert import Alert, AlertSpec, AlertStatus
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, BundleStatus
 from rmctl.resources.kinds.custom import Defined, DefinedSpec, DefinedStatus
@@ -25,11 +27,32 @@ from rmctl.resources.kinds.schedule import Schedule, ScheduleSpec, ScheduleStatu
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.kinds.template import Template, TemplateSpec, TemplateStatus
 from rmctl.resources.kinds.webhook import Webhook, WebhookSpec, WebhookStatus
-from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX
+from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX, bundle_of
 
 KINDS: tuple[Kind, ...] = (
-    Kind("pool", "pools", Pool, PoolSpec, PoolStatus, ("po",), namespaced=False, order=10),
-    Kind("node", "nodes", Node, NodeSpec, NodeStatus, ("no",), namespaced=False, order=30),
+    Kind(
+        "pool",
+        "pools",
+        Pool,
+        PoolSpec,
+        PoolStatus,
+        ("po",),
+        namespaced=False,
+        order=10,
+        group=Group(("node", "bundle", "job"), pool_of),
+    ),
+    Kind(
+        "node",
+        "nodes",
+        Node,
+        NodeSpec,
+        NodeStatus,
+        ("no",),
+        namespaced=False,
+        order=30,
+        has_agent=True,
+        references=template_references.of_node,
+    ),
     Kind(
         "interruption",
         "interruptions",
@@ -40,11 +63,31 @@ KINDS: tuple[Kind, ...] = (
         namespaced=False,
         order=35,
         head_start_seconds=120.0,
+        one_shot=True,
     ),
     Kind(
-        "drain", "drains", Drain, DrainSpec, DrainStatus, ("dr",), namespaced=False, order=40, head_start_seconds=60.0
+        "drain",
+        "drains",
+        Drain,
+        DrainSpec,
+        DrainStatus,
+        ("dr",),
+        namespaced=False,
+        order=40,
+        head_start_seconds=60.0,
+        one_shot=True,
     ),
-    Kind("bundle", "bundles", Bundle, BundleSpec, BundleStatus, ("bd",), order=50, bulk_lane=True),
+    Kind(
+        "bundle",
+        "bundles",
+        Bundle,
+        BundleSpec,
+        BundleStatus,
+        ("bd",),
+        order=50,
+        bulk_lane=True,
+        references=template_references.of_bundle,
+    ),
     Kind(
         "node-service",
         "node-services",
@@ -54,10 +97,22 @@ KINDS: tuple[Kind, ...] = (
         ("nsv",),
         namespaced=False,
         order=55,
+        references=template_references.of_node_service,
     ),
-    Kind("job", "jobs", Job, JobSpec, JobStatus, ("jb",), order=60, applied=False),
+    Kind(
+        "job",
+        "jobs",
+        Job,
+        JobSpec,
+        JobStatus,
+        ("jb",),
+        order=60,
+        applied=False,
+        unique_generations=True,
+        owner_of=bundle_of,
+    ),
     Kind("reservation", "reservations", Reservation, ReservationSpec, ReservationStatus, ("rsv",), order=65),
-    Kind("migration", "migrations", Migration, MigrationSpec, MigrationStatus, ("mig",), order=45),
+    Kind("migration", "migrations", Migration, MigrationSpec, MigrationStatus, ("mig",), order=45, one_shot=True),
     Kind("template", "templates", Template, TemplateSpec, TemplateStatus, ("tpl",), order=70),
     Kind("schedule", "schedules", Schedule, ScheduleSpec, ScheduleStatus, order=80),
     Kind("webhook", "webhooks", Webhook, WebhookSpec, WebhookStatus, order=82),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +13,7 @@ from sqlalchemy import func, select
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.names import Ref
-from rmctl.store import nodes, pauses, queue
+from rmctl.store import pauses, queue
 from rmctl.store.auth import secrets
 from rmctl.store.db.engine import DATABASE, WAL_LIMIT, file_system, library_warning, network_file_system
 from rmctl.store.db.lock import lock_folder
@@ -22,10 +21,9 @@ from rmctl.store.db.schema import check_revision
 from rmctl.store.db.tables import effects, metadata, resources
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import Corrupt, Refused
+from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups
 from rmctl.store.resource_rows import corrupt_refs
-from rmctl.store.resources import find
 from rmctl.store.store import Store
 
 _stuck = select(runs.c.error).where(runs.c.state.in_(("pending", "running")), runs.c.error.is_not(None))
@@ -47,21 +45,8 @@ def content(tx: Tx) -> Document:
         "held": None if hold is None else {"reason": hold.reason, "by": hold.by, "since": rfc3339(hold.since)},
         "lastBackup": None if backup is None else {**backup, "at": rfc3339(float(backup["at"]))},
         "secrets": [list(secret[:3]) for secret in secrets.list_all(tx)],
-        "agents": {facts.node: facts.inventory.agent_version for facts in nodes.all_facts(tx)},
-        "disconnected": {
-            facts.node: facts.mismatch
-            for facts in nodes.all_facts(tx)
-            if not facts.connected and not _is_given_up(tx, facts.node)
-        },
         "now": rfc3339(tx.now),
     }
-
-
-def _is_given_up(tx: Tx, name: str) -> bool:
-    with suppress(Corrupt):  # reported separately
-        node = find(tx, Ref("node", name))
-        return node is None or bool(node.status.given_up)
-    return False
 
 
 def file(store: Store) -> Document:

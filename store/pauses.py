@@ -9,8 +9,8 @@ from typing import Any
 
 from sqlalchemy import bindparam, select
 
-from rmctl.resources.defaults import pool_of
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import Resource
 from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
@@ -22,15 +22,15 @@ from rmctl.store.notifications import EffectDue, EffectsResumed, RunDue
 
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
+GROUPS = {kind.name: kind.group for kind in KINDS if kind.group is not None}
 _columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations)
 _by_uid = prepared(_columns.where(table.c.uid == bindparam("u")))
-_pool = prepared(
-    _columns.where(table.c.kind == "pool", table.c.project == "", table.c.name == bindparam("n")), batchable=True
+_by_name = prepared(
+    _columns.where(table.c.kind == bindparam("k"), table.c.project == "", table.c.name == bindparam("n")),
+    batchable=True,
 )
-_members = (
-    select(table.c.kind, table.c.project, table.c.name, table.c.spec)
-    .where(table.c.kind.in_(["node", "bundle", "job"]))
-    .order_by(table.c.kind, table.c.project, table.c.name)
+_specs = select(table.c.kind, table.c.project, table.c.name, table.c.spec).order_by(
+    table.c.kind, table.c.project, table.c.name
 )
 _owned = prepared(
     select(table.c.kind, table.c.project, table.c.name)
@@ -41,26 +41,29 @@ HOLD = "hold"
 
 
 def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
-    """The paused resource and the reason, if the resource, its owner or its pool is paused."""
+    """The paused resource and the reason, if the resource, its owner or its group is paused."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
     concerned = [] if resource.owner is None else [_annotations_of(tx, uid=resource.owner)]
-    pool = getattr(resource.spec, "pool", None)
-    if isinstance(pool, str):
-        concerned.append(_annotations_of(tx, pool=pool))
+    for kind in GROUPS:
+        if isinstance(name := getattr(resource.spec, kind, None), str):
+            concerned.append(_annotations_of(tx, group=Ref(kind, name)))
     for found in concerned:
         if found is not None and PAUSED in found[1]:
             return found[0], str(found[1][PAUSED])
     return None
 
 
-def _annotations_of(tx: Tx, *, uid: str = "", pool: str = "") -> tuple[Ref, Mapping[str, Any]] | None:
+def _annotations_of(tx: Tx, *, uid: str = "", group: Ref | None = None) -> tuple[Ref, Mapping[str, Any]] | None:
     """Without reading the rest of the row, which may be damaged."""
     if tx.kept is not None:
-        known = tx.kept.by_uid(uid) if uid else tx.kept.find(Ref("pool", pool))
+        known = tx.kept.by_uid(uid) if group is None else tx.kept.find(group)
         if known is not None:
             return known.ref, known.annotations
-    row = (tx.lookup(_by_uid, {"u": uid}, uid) if uid else tx.lookup(_pool, {"n": pool}, Ref("pool", pool))).first()
+    if group is None:
+        row = tx.lookup(_by_uid, {"u": uid}, uid).first()
+    else:
+        row = tx.lookup(_by_name, {"k": group.kind, "n": group.name}, group).first()
     if row is None:
         return None
     return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}
@@ -68,12 +71,12 @@ def _annotations_of(tx: Tx, *, uid: str = "", pool: str = "") -> tuple[Ref, Mapp
 
 def paused_with(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
     """The resources that are paused together with this one."""
-    if resource.ref.kind == "pool":
-        rows = tx.execute(_members).all()
+    if (group := GROUPS.get(resource.ref.kind)) is not None:
+        rows = tx.execute(_specs.where(table.c.kind.in_(group.member_kinds))).all()
         return tuple(
             Ref(row.kind, row.name, row.project)
             for row in rows
-            if pool_of(row.kind, json.loads(row.spec)) == resource.name
+            if group.name_in(row.kind, json.loads(row.spec)) == resource.name
         )
     return tuple(Ref(row.kind, row.name, row.project) for row in tx.execute(_owned, {"o": resource.uid}))
 

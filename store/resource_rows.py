@@ -15,7 +15,6 @@ from sqlalchemy import bindparam, or_, select, update
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.custom import DefinedStatus
-from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
@@ -48,9 +47,9 @@ _uid = prepared(
 )
 _UIDS = tuple(f"u{number}" for number in range(16))
 _by_uids = prepared(select(resources).where(resources.c.uid.in_([bindparam(name) for name in _UIDS])))
-_jobs = select(resources).where(resources.c.kind == "job")
-_all_jobs = prepared(_jobs.order_by(resources.c.project, resources.c.name))
-_job = prepared(_jobs.where(resources.c.uid == bindparam("u")))
+_of_kind = select(resources).where(resources.c.kind == bindparam("k"))
+_all_of_kind = prepared(_of_kind.order_by(resources.c.project, resources.c.name))
+_by_uid = prepared(_of_kind.where(resources.c.uid == bindparam("u")))
 _last = prepared(
     select(changes.c.document)
     .where(changes.c.uid == bindparam("u"), changes.c.kind == bindparam("k"))
@@ -228,9 +227,9 @@ def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T,
     return tuple(found)
 
 
-def list_pending_jobs(tx: Tx) -> tuple[AnyResource, ...]:
-    """The pending jobs of all pools, by project and name. Others are only verified: raises Corrupt."""
-    return tuple(resource_of(row) for row in tx.execute(_all_jobs) if _is_pending(verified(row)))
+def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
+    """The resources of a kind in the phase `pending`, by project and name. Others are only verified: raises Corrupt."""
+    return tuple(resource_of(row) for row in tx.execute(_all_of_kind, {"k": kind}) if _is_pending(verified(row)))
 
 
 def _is_pending(row: Any) -> bool:
@@ -238,10 +237,10 @@ def _is_pending(row: Any) -> bool:
     return may_be and json.loads(row.status).get("phase") in (None, "pending")
 
 
-def find_job_status(tx: Tx, uid: str) -> JobStatus | None:
+def find_status(tx: Tx, kind: str, uid: str) -> Status | None:
     """Without the spec, which takes most of the time to parse. Raises Corrupt."""
-    row = tx.execute(_job, {"u": uid}).first()
-    return None if row is None else JobStatus.model_validate_json(verified(row).status)
+    row = tx.execute(_by_uid, {"k": kind, "u": uid}).first()
+    return None if row is None else registry.stored_kind(kind).status.model_validate_json(verified(row).status)
 
 
 def find_living(tx: Tx, uids: Sequence[str]) -> set[str]:

@@ -116,8 +116,9 @@ def get(tx: Tx, ref: Ref) -> AnyResource:
     """Raises NotFound."""
     found = find(tx, ref)
     if found is None:
-        bundle = Ref("bundle", ref.name.partition(".")[0], ref.project)
-        raise NotFound(ref, bundle if ref.kind == "job" and queue.count_bulk_with(tx, bundle) else None)
+        kind = registry.BY_NAME.get(ref.kind)
+        owner = None if kind is None or kind.owner_of is None else kind.owner_of(ref)
+        raise NotFound(ref, owner if owner is not None and queue.count_bulk_with(tx, owner) else None)
     return found
 
 
@@ -140,9 +141,9 @@ def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource
     return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))
 
 
-def pending_jobs(tx: Tx, pool: str) -> tuple[AnyResource, ...]:
-    """The jobs of a pool that have no place, by project and name, without reading all others."""
-    return resource_rows.read_rows(tx, tx.execute(_pending, {"k": "job", "pool": pool}), partial(_read, tx))
+def list_pending(tx: Tx, kind: str, pool: str) -> tuple[AnyResource, ...]:
+    """The resources of a kind and pool in the phase `pending`, by project and name, without reading all others."""
+    return resource_rows.read_rows(tx, tx.execute(_pending, {"k": kind, "pool": pool}), partial(_read, tx))
 
 
 def children(tx: Tx, uid: str) -> tuple[AnyResource, ...]:

@@ -19,7 +19,7 @@ from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.resource import Resource
-from rmctl.store import catalogs, nodes, queue, template_users
+from rmctl.store import catalogs, nodes, queue, referrers
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger, move_slots
 from rmctl.store.db.statements import prepared
@@ -41,7 +41,7 @@ def after_write(tx: Tx, resource: Resource[Any, Any]) -> None:
 
     All of it happens in the same transaction, so that a bundle that is being reconciled meanwhile is reconciled again.
     """
-    template_users.record(tx, resource)
+    referrers.record(tx, resource.ref, resource.document)
     match resource:
         case Node():
             change = ledger.block if resource.spec.cordoned else ledger.unblock
@@ -217,5 +217,5 @@ def _wake_services(tx: Tx) -> None:
 
 def _wake_users(tx: Tx, template: Resource[Any, Any]) -> None:
     """Wake the bundles of the project that use the template, and the spares that hold its images."""
-    for user in template_users.find(tx, template.ref):
+    for user in referrers.find(tx, template.ref):
         queue.enqueue(tx, user)

@@ -11,6 +11,7 @@ from rmctl.api.agents.join import Identified, NotAllowed, NotKnown, identify
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
+from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Disconnect, Pool
 from rmctl.resources.names import Ref
@@ -242,8 +243,8 @@ def _store_instances(tx: Tx, hello: Hello, claims: Sequence[JobClaim], missing: 
 
 def _is_wanted(tx: Tx, instance: Instance) -> bool:
     """Whether its job wants it: it is the current instance or a part of a move."""
-    status = resource_rows.find_job_status(tx, instance.uid)
-    if status is None:
+    status = resource_rows.find_status(tx, "job", instance.uid)
+    if not isinstance(status, JobStatus):
         return False
     move = status.move
     moving = () if move is None or move.over else (move.source, move.target)

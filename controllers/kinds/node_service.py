@@ -24,7 +24,6 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
@@ -41,6 +40,7 @@ from rmctl.resources.kinds.rollout import AwaitedJob, Halt, RolloutProgress
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
 
 JOBS_FINALIZER = "rmctl/jobs"

@@ -169,7 +169,7 @@ class Fleet:
             assert isinstance(node, Node)
             self.nodes.put(node)
             self._show(node.name)
-        for job in (*resource_rows.list_pending_jobs(tx), *resources.list_all(tx, "reservation")):
+        for job in (*resource_rows.list_pending(tx, "job"), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._job(job)
 

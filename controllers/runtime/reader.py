@@ -12,7 +12,6 @@ from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
@@ -20,6 +19,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.origin import Origin

@@ -8,11 +8,11 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 
 Flag = Literal["allow", "forbid"]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 import posixpath
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
+from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.model import Bool, Count, Frozen, Text, spelled
 from rmctl.resources.records.images import JOB_FOLDER
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
@@ -183,10 +183,6 @@ def size_problem(size: int, limit: int) -> str | None:
         return None
     bundle, template = MAX_BUNDLE_BYTES // KIB, MAX_TEMPLATE_BYTES // KIB
     return f"{-(-size // KIB)} KiB, at most {bundle} KiB in a bundle ({template} KiB in a template)"
-
-
-def digest_of(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def stored(source: FileSource, template: str | None = None) -> JobFile:

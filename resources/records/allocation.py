@@ -8,6 +8,11 @@ from rmctl.resources.devices import Booking
 from rmctl.resources.intervals import Hold, lasting
 from rmctl.resources.names import Ref
 
+DRAINING = "draining"
+"""Why a node whose jobs are being moved away is unschedulable. Only node services are exempt."""
+UNUSABLE = ("unreachable", "no inventory", "terminating", "not ready")
+"""Why a node cannot run anything. Node services run on all other nodes, including drained ones."""
+
 
 @dataclass(frozen=True)
 class Allocation:

@@ -9,7 +9,7 @@ from sqlalchemy import Integer, Row, bindparam, case, delete, func, insert, or_,
 from sqlalchemy.dialects.sqlite import insert as upsert
 
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, UNUSABLE, Allocation
 from rmctl.store.capacity import device_bookings, placement_log, windows
 from rmctl.store.capacity.allocation_rows import allocation_of, allocation_values
 from rmctl.store.db.statements import prepared
@@ -27,11 +27,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.notifications import BlocksChanged, Released, Reserved, RoomSet
 
-BLOCK_ORDER = ("unreachable", "no inventory", "terminating", "draining", "unhealthy", "not ready", "cordoned")
-DRAINING = "draining"
-"""The reason of a node whose jobs are moved away: no claim is exempt from it."""
-UNUSABLE = ("unreachable", "no inventory", "terminating", "not ready")
-"""The reasons of a node that cannot run anything. Node services run on all others, drained ones too."""
+BLOCK_ORDER = ("unreachable", "no inventory", "terminating", DRAINING, "unhealthy", "not ready", "cordoned")
 _by_id = prepared(select(allocations).where(allocations.c.id == bindparam("i")))
 _list = select(allocations).order_by(allocations.c.id)
 _listed = prepared(_list)

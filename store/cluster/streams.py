@@ -8,6 +8,7 @@ from __future__ import annotations
 from sqlalchemy import bindparam, delete, func, insert, select, update
 
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import KINDS
 from rmctl.store import effects, queue, resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import node_facts
@@ -90,7 +91,8 @@ def release_of(tx: Tx, server: str) -> None:
         return
     for node in nodes:
         tx.notify(StreamOwned(node, None))
-        if resources.contains(tx, Ref("node", node)):
-            queue.enqueue(tx, Ref("node", node))
+        for ref in (Ref(kind.name, node) for kind in KINDS if kind.has_agent):
+            if resources.contains(tx, ref):
+                queue.enqueue(tx, ref)
     tx.write(update(node_facts).where(node_facts.c.node.in_(served)).values(last_heartbeat=tx.now, connected=0))
     tx.write(update(table).where(table.c.server == server).values(server=None))

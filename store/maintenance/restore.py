@@ -13,6 +13,7 @@ from pathlib import Path
 
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.registry import KINDS
 from rmctl.store import pauses
 from rmctl.store.db.engine import DATABASE, refuse_network_file_system
 from rmctl.store.db.lock import lock_folder
@@ -27,7 +28,7 @@ REVISION_GAP = 1_000_000
 They also exceed the milliseconds since 1970, so that restoring a backup twice never repeats a revision."""
 
 GENERATION_GAP = 1000
-"""Generations of jobs skip at least so many numbers. They are also at least the seconds since 1970."""
+"""Unique generations skip at least so many numbers. They are also at least the seconds since 1970."""
 
 
 @dataclass(frozen=True)
@@ -94,12 +95,10 @@ def _prepare(made: Path, file: Path, *, by: str, now: float) -> None:
 
 
 def _raise_generations(connection: sqlite3.Connection, now: float) -> None:
-    """Give every job a generation that the lost database cannot have used.
-
-    Instances are named by it. Nodes may still run, and remember, those of changes that were made after the backup.
-    """
+    """Give the kinds with `unique_generations` a generation that the lost database cannot have used."""
     connection.row_factory = sqlite3.Row
-    for row in connection.execute("SELECT * FROM resources WHERE kind = 'job'").fetchall():
+    kinds = [kind.name for kind in KINDS if kind.unique_generations]
+    for row in [row for kind in kinds for row in connection.execute("SELECT * FROM resources WHERE kind = ?", (kind,))]:
         status = json.loads(row["status"])
         generation = max(row["generation"] + GENERATION_GAP, int(now))
         for part in (status, *status.get("conditions", ())):

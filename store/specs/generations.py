@@ -13,10 +13,11 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin
+from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import Resource
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import deleted_resources as deleted_table
@@ -29,11 +30,9 @@ KEPT = 10
 """Generations of one resource, with the present one."""
 MAX_PINS_PER_ENTRY = KEPT
 KEPT_DELETED_SECONDS = 86_400.0
-OPERATIONS = frozenset({"migration", "drain", "interruption"})
-"""Kinds that do something once. They have no history, and neither have jobs, which belong to their bundle."""
-WITHOUT_HISTORY = OPERATIONS | {"job"}
-NOT_RESTORED = WITHOUT_HISTORY | {"node"}
-"""The agent of a node creates it again when it connects."""
+OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
+WITHOUT_HISTORY = OPERATIONS | {kind.name for kind in KINDS if not kind.applied}
+NOT_RESTORED = WITHOUT_HISTORY | {kind.name for kind in KINDS if kind.has_agent}
 AnyResource = Resource[Any, Any]
 
 

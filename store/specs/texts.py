@@ -6,14 +6,13 @@ Others hold their digests. Each write of a status adds the whole resource to tha
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from sqlalchemy import bindparam, delete, select
 from sqlalchemy.dialects.sqlite import insert
 
-from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.job_files import digest_of
+from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, effects, resources
 from rmctl.store.db.tables import texts as table
@@ -22,6 +21,7 @@ from rmctl.store.db.transaction import Tx
 REFERENCE = '{"$text":"%s"}'
 """Stands for a large spec in the log of changes."""
 IN_LOG = '"spec":{"$text":"'
+DIGEST_FIELD = re.compile(r'"digest": ?"([^"]*)"')
 LARGE = 8192
 """Characters of a spec that is stored apart."""
 KEPT_SECONDS = 3600.0
@@ -70,15 +70,15 @@ def _digest_of_spec(document: Document) -> str | None:
 
 
 def unused(tx: Tx) -> Sequence[str]:
-    """The digests of old texts that no job, no open effect and no revision needs."""
+    """The digests of old texts that no spec, open effect or revision mentions."""
     old = set(tx.execute(select(table.c.digest).where(table.c.at < tx.now - KEPT_SECONDS)).scalars())
     if not old:
         return ()
-    jobs = select(resources.c.spec).where(resources.c.kind == "job", resources.c.spec.contains('"digest"'))
+    specs = select(resources.c.spec).where(resources.c.spec.contains('"digest"'))
     is_open = effects.c.state.in_(["pending", "indeterminate"])
     requests = select(effects.c.request).where(is_open, effects.c.request.contains('"digest"'))
-    for text in (*tx.execute(jobs).scalars(), *tx.execute(requests).scalars()):
-        old -= _digests(json.loads(text))
+    for text in (*tx.execute(specs).scalars(), *tx.execute(requests).scalars()):
+        old.difference_update(DIGEST_FIELD.findall(text))
     revisions = select(changes.c.document).where(changes.c.document.contains(IN_LOG))
     for text in tx.execute(revisions).scalars():
         old.discard(_digest_of_spec(json.loads(text)) or "")
@@ -88,9 +88,3 @@ def unused(tx: Tx) -> Sequence[str]:
 def drop(tx: Tx, digests: Sequence[str]) -> None:
     """Delete texts, except for those that a job was given since they were found to be unused."""
     tx.write(delete(table).where(table.c.digest.in_(digests), table.c.at < tx.now - KEPT_SECONDS))
-
-
-def _digests(document: Document) -> set[str]:
-    """The digests in the spec of a job, or in the request of an effect."""
-    files: Mapping[str, Any] = document.get("spec", document).get("files") or {}
-    return {file["digest"] for file in files.values() if "digest" in file}

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
-from rmctl.resources.canonical_json import Document
+from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, Permit
-from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.effect import EffectRecord

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.agent.shim.processes import FENCED, RESTARTED, STOPPED
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import NODE_SHUTDOWN, ExitCause
 from tests.simulation.images import MISSING_IMAGE, ImageCache

@@ -253,7 +253,7 @@ def explain_node(tx: Tx, node: Node, preview: DrainPlanner) -> Findings:
 
 def _pool(tx: Tx, pool: Pool) -> tuple[list[Section], tuple[str, ...]]:
     members = [node for node in resources.list_all(tx, "node") if node.spec.pool == pool.name]
-    jobs = resources.pending_jobs(tx, pool.name)
+    jobs = resources.list_pending(tx, "job", pool.name)
     sections, steps = explain_pool(pool, tuple(map(_child, members)), tuple(map(_child, jobs)), tx.now)
     return [*sections, Section(*machines.console(tx, pool.name))], steps
 

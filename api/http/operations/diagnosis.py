@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -17,7 +18,10 @@ from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
-from rmctl.store import diagnosis
+from rmctl.resources.names import Ref
+from rmctl.store import diagnosis, nodes, resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
 
 
 class DiagnosisRoutes:
@@ -33,7 +37,7 @@ class DiagnosisRoutes:
     async def diagnose(self, _request: Request) -> Response:
         if problem := await find_write_problem(self._services.store, self._threads):
             raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
-        content = await self._threads.read(diagnosis.content)
+        content = await self._threads.read(lambda tx: diagnosis.content(tx) | describe_agents(tx))
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
         server = self._services.server
         if self._services.store.server:
@@ -50,6 +54,23 @@ class DiagnosisRoutes:
             if files is None or key not in files.keys(project, name)
         ]
         return {**content, "secrets": len(known), "secretsMissing": missing}
+
+
+def describe_agents(tx: Tx) -> Document:
+    """The version of each agent, and the disconnected agents whose nodes have not been given up."""
+    agents = nodes.all_facts(tx)
+    disconnected = (facts for facts in agents if not facts.connected and not _is_given_up(tx, facts.node))
+    return {
+        "agents": {facts.node: facts.inventory.agent_version for facts in agents},
+        "disconnected": {facts.node: facts.mismatch for facts in disconnected},
+    }
+
+
+def _is_given_up(tx: Tx, name: str) -> bool:
+    with suppress(Corrupt):  # reported separately
+        node = resources.find(tx, Ref("node", name))
+        return node is None or bool(node.status.given_up)
+    return False
 
 
 class ReplayRoutes:

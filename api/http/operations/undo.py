@@ -30,11 +30,11 @@ from rmctl.controllers.expansion import template_names
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.registry import kind_named
 from rmctl.resources.resource import Resource
 from rmctl.store import events, resources

@@ -16,7 +16,7 @@ from rmctl.resources.kinds.rollout import SuspensionReason
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.resource import Resource
-from rmctl.store import resources, template_users
+from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 from rmctl.store.specs.undo_guards import Guard, Member, Outcome
@@ -80,7 +80,7 @@ def _suspension(tx: Tx, resource: Stored) -> SuspensionReason | None:
         return None if suspended is None or _is_stale(tx, resource) else suspended.reason
     if not isinstance(resource, Template) or _is_ready(resource):
         return None
-    users = [resources.find(tx, ref) for ref in template_users.find(tx, resource.ref)]
+    users = [resources.find(tx, ref) for ref in referrers.find(tx, resource.ref)]
     owners = [user for user in users if isinstance(user, Bundle | NodeService)]
     return _common(_suspension(tx, owner) for owner in owners if stage_of(owner, resource) != "done")
 

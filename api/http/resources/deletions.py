@@ -10,7 +10,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.messages import ask_administrator, scoped
 from rmctl.resources.resource import Resource
-from rmctl.store import resources, template_users
+from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 
 Stored = Resource[Any, Any]
@@ -35,7 +35,7 @@ def warn_of_template_users(tx: Tx, deleted: Stored, caller: Caller) -> tuple[str
     """A warning if the deleted resource is a template that bundles or node services use."""
     if deleted.ref.kind != "template":
         return ()
-    refs = (ref for ref in template_users.find(tx, deleted.ref) if ref.kind != "node" and caller.sees(ref.project))
+    refs = (ref for ref in referrers.find(tx, deleted.ref) if ref.kind != "node" and caller.sees(ref.project))
     users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
     if not users:
         return ()

@@ -18,7 +18,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, Ref, people, shown
 from rmctl.resources.resource import Resource, Spec
 from rmctl.resources.validation import Invalid
-from rmctl.store import resources, template_users
+from rmctl.store import referrers, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -133,7 +133,7 @@ def interrupted_jobs(tx: Tx, written: Stored, lookups: Lookups) -> Interrupted:
         case "bundle":
             return _interrupted_by_bundle(tx, written, lookups)
         case "template":
-            users = (resources.find(tx, ref) for ref in template_users.find(tx, written.ref) if ref.kind == "bundle")
+            users = (resources.find(tx, ref) for ref in referrers.find(tx, written.ref) if ref.kind == "bundle")
             bundles = [
                 _interrupted_by_bundle(tx, bundle, lookups)
                 for bundle in users

@@ -14,13 +14,14 @@ from rmctl.api.agents.hello import Restored, StaleDatabase
 from rmctl.api.agents.join import NotAllowed, NotKnown
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, AgentFacts, DuplicateAgents, Welcomed
+from rmctl.api.http.operations.diagnosis import describe_agents
 from rmctl.cli.diagnosis import connections
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Deferred, Effect
-from rmctl.store import diagnosis, effects, events, nodes, pauses, resources
+from rmctl.store import effects, events, nodes, pauses, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -540,7 +541,7 @@ def test_doctor_reports_an_agent_of_another_database_until_the_node_connects(
 ):
     def findings() -> list[tuple[str, str]]:
         with store.read() as tx:
-            return [(one.state, re.split("[,;]", one.told)[0]) for one in connections(diagnosis.content(tx))]
+            return [(one.state, re.split("[,;]", one.told)[0]) for one in connections(describe_agents(tx))]
 
     facts.epoch = Epoch("ours", 5)
     facts.hello(a_hello())

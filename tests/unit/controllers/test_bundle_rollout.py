@@ -10,9 +10,9 @@ import pytest
 from rmctl.controllers.kinds.bundle.view import Neighbours
 from rmctl.controllers.rollout_jobs import policy_of
 from rmctl.controllers.undo_rules import Change
+from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.kinds.bundle import Rollout
 from rmctl.resources.kinds.job import Deferral, LastExit, Permit
-from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.kinds.rollout import Halt, Suspension
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause

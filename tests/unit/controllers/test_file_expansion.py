@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.expansion import Expected, expand, run_fingerprint
+from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.validation import Invalid
 from tests.support.builders import a_bundle, a_job_entry

@@ -18,7 +18,7 @@ from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.store import changes, events, queue, resources, template_users
+from rmctl.store import changes, events, queue, referrers, resources
 from rmctl.store.db import tables
 from rmctl.store.db.read_ahead import ReadAhead
 from rmctl.store.db.statements import Statement
@@ -189,4 +189,4 @@ def test_template_users_are_found_under_either_spelling_of_their_fields(store):
         resources.create(tx, node, {"pool": "local", "spare": {"warm_for": ["main"]}})
 
     store.write(create)
-    assert store.write(lambda tx: template_users.find(tx, Ref("template", "main", "default"))) == [FIRST, node]
+    assert store.write(lambda tx: referrers.find(tx, Ref("template", "main", "default"))) == [FIRST, node]

@@ -15,7 +15,7 @@ from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.references import References
 from rmctl.controllers import admission
 from rmctl.resources.names import Ref
-from rmctl.store import queue, resources, template_users
+from rmctl.store import queue, referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, has_new_spec
 from rmctl.store.resource_rows import verified
@@ -183,7 +183,7 @@ def test_many_templates_read_each_bundle_once_per_attempt(monkeypatch):
         served.apply(*templates("true"), *bundles("user", 10, template="t-7"), *bundles("other", 10))
         served.store.write(lambda tx: [queue.remove(tx, bundle.ref) for bundle in resources.list_all(tx, "bundle")])
         rows = []
-        monkeypatch.setattr(template_users, "verified", lambda row: rows.append(row) or verified(row))
+        monkeypatch.setattr(referrers, "verified", lambda row: rows.append(row) or verified(row))
         assert served.apply(*templates("false")).status_code == 200
         with served.store.read() as tx:
             woken = {row.name for row in queue.list_all(tx) if row.kind == "bundle"}

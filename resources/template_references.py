@@ -1,0 +1,26 @@
+"""The templates that a stored spec refers to.
+
+The functions read plain JSON, which is ten times faster than building the models. A stored spec may spell its fields in
+camel case or as the models do.
+"""
+
+from __future__ import annotations
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.node_service import PROJECT
+from rmctl.resources.names import Ref
+
+
+def of_bundle(ref: Ref, spec: Document) -> list[Ref]:
+    names = (entry.get("template") or entry.get("jobName") or entry["job_name"] for entry in spec["jobs"])
+    return [Ref("template", name, ref.project) for name in names]
+
+
+def of_node_service(ref: Ref, spec: Document) -> list[Ref]:
+    return [Ref("template", spec["job"].get("template") or ref.name, PROJECT)]
+
+
+def of_node(_ref: Ref, spec: Document) -> list[Ref]:
+    """A spare prefetches the images of the templates with these names, in every project."""
+    spare = spec.get("spare") or {}
+    return [Ref("template", name) for name in spare.get("warmFor") or spare.get("warm_for") or ()]
