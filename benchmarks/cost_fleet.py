@@ -19,7 +19,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines import audit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime import passes, silence, workers
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources import conditions
@@ -85,7 +85,7 @@ class Fleet:
         self._agents: dict[str, Agent] = {}
         odds = Odds(least_boot_seconds=BOOT_SECONDS)
         self.cloud = CloudWorld(self._environment, odds, create=self._launched, destroy=self._terminated)
-        self.store = Store.in_memory(self._environment)
+        self.store = Store.in_memory(self._environment, WATCHES)
         self.connections = Connections()
         self.facts = AgentFacts(self.store, machine_token=_join_token)
 

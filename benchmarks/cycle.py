@@ -11,6 +11,7 @@ from benchmarks.figures import Figure, interleaved
 from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
 from benchmarks.raw import raw_store, raw_writes
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.manager import Manager
@@ -63,7 +64,7 @@ class Cycles:
 
     def __init__(self, folder: Path, flight: int, keys: int) -> None:
         environment = Threads()
-        self.store = Store.open(folder, environment)
+        self.store = Store.open(folder, environment, WATCHES)
         self.flight = flight
         self._manager = Manager(
             self.store,

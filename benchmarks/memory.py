@@ -10,6 +10,7 @@ from pathlib import Path
 from benchmarks.figures import Figure
 from rmctl.cli.client.address import Address
 from rmctl.cli.client.http import Client
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -28,7 +29,7 @@ GOAL_MB = 250
 
 def measure() -> Iterator[Figure]:
     with a_fleet() as fleet:
-        store = Store.open(fleet.folder, Threads())
+        store = Store.open(fleet.folder, Threads(), WATCHES)
         store.write(lambda tx: resources.create(tx, Ref("pool", "default"), POOL))
         for first in range(0, NODES, STEP):
             store.write(partial(_nodes, first=first))

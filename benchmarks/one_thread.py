@@ -18,7 +18,7 @@ from rmctl.api.agents.report_batch import Report
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.fleet import Fleet
@@ -77,7 +77,7 @@ class OneThread:
         controllers: Iterable[Any] = CONTROLLERS,
     ) -> None:
         clock = self.clock = Stepped()
-        self.store = Store.open(folder, clock)
+        self.store = Store.open(folder, clock, WATCHES)
         names = [f"node-{number}" for number in range(nodes)]
         prepare(self.store, names)
         self.fleet = Fleet(self.store)

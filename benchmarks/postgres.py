@@ -17,6 +17,7 @@ from benchmarks.cycle import DOCUMENT, Instant, OneEffect
 from benchmarks.figures import Figure, interleaved
 from benchmarks.interpreter import configure_like_server
 from benchmarks.peers import Peer, peer
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.membership import Membership
@@ -43,7 +44,7 @@ class Reconciler:
 
     def __init__(self, url: str, folder: Path) -> None:
         environment, membership = Threads(), None
-        self.store = postgres.open_store(url, folder, environment) if url else Store.open(folder, environment)
+        self.store = postgres.open_store(url, folder, environment) if url else Store.open(folder, environment, WATCHES)
         if isinstance(self.store, SharedStore):
             own = Server(self.store.server, folder.name, "", "", environment.now())
             membership = Membership(self.store, environment, own)

@@ -13,6 +13,7 @@ from pathlib import Path
 from benchmarks.figures import Figure, interleaved
 from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import queue
@@ -36,7 +37,7 @@ class Items:
 
     def __init__(self, folder: Path, backlog: int = 0) -> None:
         self._environment = Threads()
-        self.store = Store.open(folder, self._environment)
+        self.store = Store.open(folder, self._environment, WATCHES)
         self._names = itertools.count()
         self._claims: deque[queue.Claim] = deque()
         for _ in range(0, backlog, FILL):

@@ -20,6 +20,7 @@ from benchmarks.interpreter import configure_like_server
 from benchmarks.one_thread import BATCH, OneThread
 from rmctl.api.http.resources.batch import MAX_DOCUMENTS
 from rmctl.api.proto.translate import instance_to_wire
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.canonical_json import Document
@@ -236,7 +237,7 @@ def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
 
 
 def _hand_out_instances(folder: Path, workers: Workers) -> None:
-    with closing(Store.open(folder, Threads())) as store, store.read() as tx:
+    with closing(Store.open(folder, Threads(), WATCHES)) as store, store.read() as tx:
         for instance in list_instances(tx):
             workers.workers[instance.node].inherit("default", instance_to_wire(instance))
 

@@ -15,6 +15,7 @@ from statistics import median
 from sqlalchemy import insert
 
 from benchmarks.figures import Figure, interleaved, percentile
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import listing, resources
@@ -46,7 +47,7 @@ class Filled:
     def __init__(self, folder: Path, rows: int) -> None:
         self.rows = rows
         self.folder = folder
-        self.store = Store.open(folder, Threads())
+        self.store = Store.open(folder, Threads(), WATCHES)
         self.random = Random(rows)
         first = self.store.write(lambda tx: resources.create(tx, ref(0), DOCUMENT))
         for start in range(1, rows, FILL):

@@ -11,6 +11,7 @@ from sqlalchemy import bindparam, text, update
 
 from benchmarks.figures import Figure, interleaved, percentile
 from benchmarks.raw import raw_store, raw_writes
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import meta
@@ -24,7 +25,7 @@ ROUNDS = 7
 
 def measure() -> list[Figure]:
     with tempfile.TemporaryDirectory() as folder:
-        store = Store.open(Path(folder), Threads())
+        store = Store.open(Path(folder), Threads(), WATCHES)
         store.write(lambda tx: tx.write(text("INSERT INTO meta VALUES ('n', 0)")))
         raw = raw_store(Path(folder))
         waits: list[float] = []

@@ -1,9 +1,10 @@
-"""The list of all controllers."""
+"""All built-in controllers, and the table of what they watch."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from rmctl.controllers.runtime.watches import ControllerWatches
 from rmctl.controllers.kinds.alert.controller import AlertController
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.drain.controller import DrainController
@@ -36,3 +37,5 @@ CONTROLLERS: tuple[Controller[Any, Any], ...] = (
     AlertController(),
     NodeServiceController(),
 )
+WATCHES = ControllerWatches(CONTROLLERS)
+"""Every store is opened with this table."""

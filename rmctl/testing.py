@@ -19,6 +19,7 @@ from rmctl.controllers.definitions.sdk.effects import EndPass
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.controllers.definitions.server.definitions import Source
 from rmctl.controllers.definitions.server.passes import DefinitionPasses
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document
@@ -96,7 +97,7 @@ class Trial:
         self.definition = definition if isinstance(definition, Definition) else load(Path(definition))
         self.clock = Clock()
         self._project = project
-        self._store = Store.in_memory(self.clock)
+        self._store = Store.in_memory(self.clock, WATCHES)
         self._runners = ThreadRunners(self.definition, self.clock)
         self._passes = DefinitionPasses(self._store, self.clock, self._runners, self._runners)
         registry.define(registry.stored_name(self.definition.name))

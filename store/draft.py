@@ -48,7 +48,8 @@ class Draft(Tx):
     ) -> None:
         self.read_set = read_set or ReadSet()
         overlay = _Overlay(self.read_set)
-        super().__init__(snapshot._pinned, snapshot.now, writable=False, new_uuid=new_uuid, kept=overlay)  # noqa: SLF001
+        pinned = snapshot._pinned  # noqa: SLF001
+        super().__init__(pinned, snapshot.now, writable=False, new_uuid=new_uuid, watches=snapshot.watches, kept=overlay)
         self.read_ahead = ReadAhead(self.read_set)
         self._checkpoint = checkpoint
         self._journal: Journal | None = None

@@ -192,6 +192,11 @@ def list_open(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
     return tuple(map(record_of, tx.execute(_list_open, {"u": uid})))
 
 
+def list_open_targets(tx: Tx, kind: str) -> dict[str, str]:
+    """The target of each open effect of a kind, by the uid of its owner."""
+    return dict(tx.execute(select(table.c.uid, table.c.target).where(OPEN, table.c.kind == kind)).all())
+
+
 def any_open(tx: Tx, uid: str) -> bool:
     """Whether a resource has a pending or indeterminate effect."""
     known = tx.known("effects", uid)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from json.encoder import encode_basestring as quoted
 from typing import Any
 
-from sqlalchemy import Select, bindparam, func, or_, select
+from sqlalchemy import ColumnElement, Select, bindparam, case, func, or_, select
 
 from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
@@ -54,6 +54,26 @@ def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None
     rows = read_rows(tx, tx.execute(_labelled, {"k": kind, "l": key, "v": value}), verified)
     kept = [row for row in rows if project is None or row.project == project]
     return tuple(sorted(kept, key=lambda row: (row.project, row.name)))
+
+
+def list_refs(tx: Tx, kind: str, label: tuple[str, str] | None = None) -> list[Ref]:
+    """The resources of a kind, or those with a label, including corrupt ones."""
+    rows = tx.execute(_all_of, {"k": kind}) if label is None else tx.execute(_labelled, {"k": kind, "l": label[0], "v": label[1]})
+    return [Ref(kind, row.name, row.project) for row in rows]
+
+
+def list_fields(tx: Tx, kind: str, required: str, *others: str) -> Sequence[Any]:
+    """Project, name and some fields as text, of the resources that have the `required` field and are not being deleted.
+
+    The newest come first. A field is a path such as `status.phases[#-1].startedAt`. Rows are not verified.
+    """
+    fields = [_field(*path.split(".", 1)) for path in (required, *others)]
+    query = select(table.c.project, table.c.name, *fields).order_by(table.c.created_at.desc())
+    return tx.execute(query.where(table.c.kind == kind, table.c.deletion_timestamp.is_(None), fields[0].is_not(None))).all()  # type: ignore[no-any-return]
+
+
+def _field(column: str, path: str) -> ColumnElement[Any]:
+    return func.json_extract(case((func.json_valid(table.c[column]), table.c[column]), else_="{}"), f"$.{path}")
 
 
 def labels_of(row: Any) -> dict[str, str]:

@@ -38,6 +38,7 @@ _owned = prepared(
     .order_by(table.c.kind, table.c.project, table.c.name)
 )
 HOLD = "hold"
+RESTORED = "restored"
 
 
 def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
@@ -45,9 +46,8 @@ def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
     concerned = [] if resource.owner is None else [_annotations_of(tx, uid=resource.owner)]
-    for kind in GROUPS:
-        if isinstance(name := getattr(resource.spec, kind, None), str):
-            concerned.append(_annotations_of(tx, group=Ref(kind, name)))
+    groups = (Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str))
+    concerned += [_annotations_of(tx, group=group) for group in groups]
     for found in concerned:
         if found is not None and PAUSED in found[1]:
             return found[0], str(found[1][PAUSED])
@@ -93,6 +93,13 @@ class EffectsHold:
 def find_hold(tx: Tx) -> EffectsHold | None:
     found = meta.find(tx, HOLD)
     return None if found is None else EffectsHold(str(found["reason"]), str(found["by"]), float(found["since"]))
+
+
+def find_restore_time(tx: Tx) -> float | None:
+    """None unless effects are still on hold because of a restore."""
+    hold = find_hold(tx)
+    restored = None if hold is None else meta.find(tx, RESTORED)
+    return hold.since if hold is not None and restored is not None and hold.since == restored["at"] else None
 
 
 def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:

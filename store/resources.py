@@ -15,7 +15,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Kept, Spec, Status
-from rmctl.store import changes, events, queue, resource_rows, write_hooks
+from rmctl.store import changes, events, queue, referrers, resource_rows
 from rmctl.store.db.read_ahead import ReadSet
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
@@ -240,7 +240,7 @@ def create(
         _list_too(tx, "owned", owner, ref)
     _replace_labels(tx, new, {})
     events.add_new(tx, ref, new.uid, Event("ResourceCreated", "created"))
-    write_hooks.after_write(tx, new)
+    _run_watches(tx, new, None)
     tx.notify(ResourceWritten(new))
     queue.expect_new(tx, ref)
     queue.enqueue_applied(tx, ref)
@@ -311,8 +311,7 @@ def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
         tx.forget("events", stored.uid)
         queue.expect_new(tx, stored.ref)
     _update_label_lists(tx, stored, {} if old is None else old.labels)
-    if old is None or stored.generation != old.generation:
-        write_hooks.after_write(tx, stored)
+    _run_watches(tx, stored, old)
     tx.notify(ResourceWritten(stored, old))
     queue.enqueue_applied(tx, stored.ref)
 
@@ -341,12 +340,12 @@ def replace_status(
         return resource
     stored = _write(tx, resource, changed(resource, status=stamped, finalizers=kept, texts=texts))
     generations.note_status(tx, resource, stored)
-    if write_hooks.has_moved(resource, stored) and labelled(tx, "job", USES_OTHERS, "true"):
-        write_hooks.wake_users(tx, stored)
+    tx.watches.written(tx, "status", stored, resource)
     if resource.owner is not None:
         owner = None if tx.kept is None else tx.kept.by_uid(resource.owner)
-        if owner is None or write_hooks.concerns_owner(owner, resource, stored):
-            wake(tx, resource.owner, write_hooks.patience_of(owner))
+        delay = 0.0 if owner is None else tx.watches.owner_delay_seconds(owner, resource, stored)
+        if delay is not None:
+            wake(tx, resource.owner, delay)
     return stored
 
 
@@ -385,9 +384,18 @@ def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
     _replace_labels(tx, stored, old.labels)
     if stored.generation != old.generation:
         generations.close(tx, old)
-        write_hooks.after_write(tx, stored)
+    if new.status is old.status:
+        _run_watches(tx, stored, old)
     tx.notify(ResourceWritten(stored, old))
     return stored
+
+
+def _run_watches(tx: Tx, resource: AnyResource, before: AnyResource | None) -> None:
+    """For any write but that of a status."""
+    has_new_spec = before is None or resource.generation != before.generation
+    if has_new_spec:
+        referrers.record(tx, resource.ref, resource.document)
+    tx.watches.written(tx, "spec" if has_new_spec else "metadata", resource, before)
 
 
 def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource) -> AnyResource:
@@ -443,12 +451,12 @@ def request_deletion(tx: Tx, resource: AnyResource) -> AnyResource | None:
 
 def _mark_deleted(tx: Tx, resource: AnyResource) -> AnyResource:
     events.add(tx, resource.ref, resource.uid, Event("DeletionRequested", "deletion requested"))
-    kept = (*resource.finalizers, *write_hooks.last_finalizers(tx, resource))
+    kept = (*resource.finalizers, *tx.watches.finalizers(tx, resource))
     return _write(tx, resource, changed(resource, deletion_timestamp=tx.now, finalizers=kept))
 
 
 def cancel_deletion(tx: Tx, resource: AnyResource, document: Document) -> AnyResource:
-    """Cancel the deletion of a bundle, replace its document, and wake its key."""
+    """Cancel the deletion of a resource, replace its document, and wake its key."""
     queue.enqueue(tx, resource.ref)
     return replace(tx, _write(tx, resource, changed(resource, deletion_timestamp=None)), document=document)
 
@@ -473,7 +481,7 @@ def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
         tx.forget("labelled", labels.list_name(resource.ref.kind, key, value))
     if tx.kept is not None:
         tx.kept.remove(resource.ref)
-    write_hooks.after_delete(tx, resource)
+    tx.watches.written(tx, "removal", resource)
     queue.remove(tx, resource.ref)
     revision = changes.append(tx, "DELETED", resource.ref, resource.uid, change_of(tx, with_texts(resource)))
     events.add_new(tx, resource.ref, resource.uid, Event("ResourceDeleted", "deleted"))

@@ -15,7 +15,7 @@ from rmctl.store import queue
 from rmctl.store.db.engine import DATABASE, READ, open_engine, refuse_network_file_system
 from rmctl.store.db.lock import FolderLock, lock_folder
 from rmctl.store.db.schema import Schema, check_revision, prepare
-from rmctl.store.db.transaction import PinnedConnection, Tx
+from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable
 from rmctl.store.db.writer import CommitHook, Follower, Listener, Request, Writer
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Newer
@@ -39,9 +39,10 @@ class Store:
     """The id of this server among those of a shared store."""
 
     def __init__(
-        self, engine: Engine, environment: Environment, *, folder: Path | None = None, lock: FolderLock | None = None
+        self, engine: Engine, environment: Environment, watches: WatchTable, *, folder: Path | None = None, lock: FolderLock | None = None
     ) -> None:
         self.engine = engine
+        self.watches = watches
         self.folder = folder
         self._environment = environment
         self._lock = lock
@@ -58,7 +59,7 @@ class Store:
         connection = PinnedConnection(self.engine.connect())
         connection.driver.execute("PRAGMA temp_store=MEMORY")  # else savepoints are written to a file
         connection.driver.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
-        return connection, Writer(self._environment, connection, self._listeners, queue.write_wakes)
+        return connection, Writer(self._environment, self.watches, connection, self._listeners, queue.write_wakes)
 
     @property
     def address(self) -> str:
@@ -80,6 +81,7 @@ class Store:
         cls,
         folder: Path,
         environment: Environment,
+        watches: WatchTable,
         *,
         synchronous: str = "FULL",
         migrations: Path | None = None,
@@ -105,17 +107,17 @@ class Store:
         except BaseException:
             lock.release()
             raise
-        store = cls(engine, environment, folder=folder, lock=lock)
+        store = cls(engine, environment, watches, folder=folder, lock=lock)
         store.subscribe(store._record_revision)
         store.start()
         return store
 
     @classmethod
-    def in_memory(cls, environment: Environment) -> Store:
+    def in_memory(cls, environment: Environment, watches: WatchTable) -> Store:
         """For simulation and unit tests: the same SQL on one connection."""
         engine = open_engine(None)
         prepare(engine, environment)
-        store = cls(engine, environment)
+        store = cls(engine, environment, watches)
         store.start()
         return store
 
@@ -153,7 +155,7 @@ class Store:
         connection = self._take()
         connection.begin(writing=False)
         try:
-            yield Tx(connection, self._environment.now(), writable=False)
+            yield Tx(connection, self._environment.now(), writable=False, watches=self.watches)
         finally:
             connection.rollback()
             self._put_back(connection)

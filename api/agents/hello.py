@@ -10,6 +10,7 @@ from rmctl.api.agents.instances import Standing, put_instance, put_newer, standi
 from rmctl.api.agents.join import Identified, NotAllowed, NotKnown, identify
 from rmctl.api.agents.messages import Hello, JobFolder
 from rmctl.api.agents.old_agents import retry_refused_jobs
+from rmctl.controllers.fleet import restart_audit
 from rmctl.placement.request import CAPABILITY_PREFIX, DRIVER_PREFIX
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
@@ -24,7 +25,6 @@ from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.capacity.ledger import JobClaim
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import restart_audit
 from rmctl.store.maintenance.epochs import Epoch
 
 DRIVER_KIND_PREFIX = "rmctl/driver-kind."

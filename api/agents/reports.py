@@ -14,6 +14,7 @@ from rmctl.api.agents.hello import Greeting, Welcomed, accept_hello, find_stale_
 from rmctl.api.agents.instances import put_newer, standing
 from rmctl.api.agents.messages import Hello, JobFolder, stop_stray
 from rmctl.api.agents.report_batch import Answer, Report
+from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.node import Node
@@ -26,7 +27,6 @@ from rmctl.store import effects, events, nodes, pauses, queue, resources
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
-from rmctl.store.moving import interruptions
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.store import Store, notes_of
 

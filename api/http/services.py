@@ -27,8 +27,8 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Answer
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.capacity.capacity_audit import Finding
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance.capacity_audit import Finding
 from rmctl.store.store import Store
 
 if TYPE_CHECKING:  # its library takes long to load, and only servers with TLS need it

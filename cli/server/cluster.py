@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.api.agents.relay import Relay
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
@@ -47,7 +48,7 @@ class Cluster:
         self.environment = DatabaseTime()
         limits = Limits(settings.store_timeout_seconds, settings.store_connections)
         clock = self.environment.clock
-        self.store = PostgresStore.connect(settings.store, folder, self.environment, clock, limits=limits)
+        self.store = PostgresStore.connect(settings.store, folder, self.environment, WATCHES, clock, limits=limits)
         self.store.on_out_of_step = self._fail
         self.secrets = SealedSecrets(self.store, folder / "secrets", self.environment.token)
         self.store.write(self.secrets.join)

@@ -47,7 +47,7 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.messages import MailServer, MessageDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.environment import Threads, settle_in
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.manager import Manager
@@ -104,7 +104,9 @@ class Server:
         point = Failpoint(settings.kill_at)
         self._cluster = cluster = _cluster(settings, self._request_stop)
         self._environment = cluster.environment if cluster else Threads()
-        self._store = cluster.store if cluster else Store.open(folder, self._environment, migrated=point.migrated)
+        self._store = (
+            cluster.store if cluster else Store.open(folder, self._environment, WATCHES, migrated=point.migrated)
+        )
         self._store.write(rename_shadowing_kinds)
         if settings.kill_at:
             self._store.subscribe(point.committed)

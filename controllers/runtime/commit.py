@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import floor
 from typing import Any
 
+from rmctl.controllers.fleet import drains, spares
 from rmctl.controllers.runtime.decision import (
     Absorb,
     Apply,
@@ -29,10 +30,9 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.resource import Resource, Status
 from rmctl.store import effects, events, queue, resources
-from rmctl.store.capacity import device_bookings, ledger, move_slots, preemption
+from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, preemption
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity, StoreError
-from rmctl.store.moving import drains, machines, spares
 from rmctl.store.queue import Claim
 from rmctl.store.specs import managed_fields, texts
 

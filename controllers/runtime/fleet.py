@@ -14,7 +14,7 @@ from rmctl.controllers.runtime.pool_nodes import PoolNodes
 from rmctl.controllers.runtime.problems import Problems
 from rmctl.controllers.runtime.waiting_line import Waiting, WaitingLine
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
-from rmctl.placement.filters import DEDICATED, UNUSABLE, accepts_some_tenant
+from rmctl.placement.filters import DEDICATED, accepts_some_tenant
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
@@ -24,7 +24,7 @@ from rmctl.resources.kinds.node_service import Needs, NodeService, NodeServiceSp
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import UNUSABLE, Allocation
 from rmctl.resources.records.machine import NewMachine
 from rmctl.store import changes, nodes, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log

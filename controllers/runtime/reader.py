@@ -28,9 +28,8 @@ from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, resources
 from rmctl.store.auth import secrets
-from rmctl.store.capacity import device_bookings, ledger, move_slots, volumes
+from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
 

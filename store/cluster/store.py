@@ -8,6 +8,7 @@ from pathlib import Path
 
 from sqlalchemy import Engine
 
+from rmctl.store.db.transaction import WatchTable
 from rmctl.store import queue
 from rmctl.store.cluster.health import Health
 from rmctl.store.cluster.writer import SharedConnection, SharedWriter
@@ -31,6 +32,7 @@ class SharedStore(Store):
         self,
         engine: Engine,
         environment: Environment,
+        watches: WatchTable,
         *,
         folder: Path | None = None,
         lock: FolderLock | None = None,
@@ -43,7 +45,7 @@ class SharedStore(Store):
         self._news = environment.signal()
         self._closing = environment.signal()
         self._follower: Task | None = None
-        super().__init__(engine, environment, folder=folder, lock=lock)
+        super().__init__(engine, environment, watches, folder=folder, lock=lock)
 
     def _connect(self) -> SharedConnection:
         return SharedConnection(self.engine.connect(), self.server)
@@ -51,7 +53,7 @@ class SharedStore(Store):
     def _open_writer(self) -> tuple[SharedConnection, SharedWriter]:
         connection = self._connect()
         try:
-            writer = SharedWriter(self._environment, connection, self._listeners, queue.write_wakes, self.health)
+            writer = SharedWriter(self._environment, self.watches, connection, self._listeners, queue.write_wakes, self.health)
         except BaseException:
             connection.close()
             raise

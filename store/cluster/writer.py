@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from rmctl.store.db.transaction import WatchTable
 from rmctl.store.cluster import commits, note_texts
 from rmctl.store.cluster.commits import Position
 from rmctl.store.cluster.health import Health
@@ -55,12 +56,13 @@ class SharedWriter(Writer):
     def __init__(
         self,
         environment: Environment,
+        watches: WatchTable,
         connection: SharedConnection,
         listeners: list[Listener],
         before_commit: Callable[[Tx], None],
         health: Health,
     ) -> None:
-        super().__init__(environment, connection, listeners, before_commit)
+        super().__init__(environment, watches, connection, listeners, before_commit)
         self._health = health
         connection.begin(writing=True)
         tx = self._transaction()

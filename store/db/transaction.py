@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.sql import Executable
 
+from rmctl.resources.resource import Resource
 from rmctl.resources.names import Ref
 from rmctl.store.db.cached_rows import OWNERS
 from rmctl.store.db.kept import Kept
@@ -27,6 +28,21 @@ UNAVAILABLE = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 """Codes and classes of PostgreSQL's errors after which the same transaction may succeed."""
 WITHOUT_CONNECTION = "OperationalError"
 """The base class of the errors that its driver raises itself, which have no code."""
+Write = Literal["spec", "metadata", "status", "removal"]
+"""A creation counts as `spec`. `metadata` changes only labels, annotations, finalizers or the deletion timestamp."""
+
+
+class WatchTable(Protocol):
+    """What follows from a write to a resource. The store knows no kind, so it is given this table when it is opened."""
+
+    def written(self, tx: Tx, write: Write, resource: Resource[Any, Any], before: Any = None) -> None:
+        """`before` is the previous version; a creation and a removal have none."""
+
+    def finalizers(self, tx: Tx, resource: Resource[Any, Any]) -> tuple[str, ...]:
+        """The finalizers to add to a resource whose deletion is being requested."""
+
+    def owner_delay_seconds(self, owner: Resource[Any, Any], before: Any, after: Any) -> float | None:
+        """When to reconcile the owner after a child's status has changed. None if the change does not affect it."""
 
 
 class PinnedConnection:
@@ -91,6 +107,7 @@ class Tx:
         "_follow",
         "_followed",
         "_pinned",
+        "_watches",
         "buffer",
         "connection",
         "corrupt_rows",
@@ -110,11 +127,13 @@ class Tx:
         *,
         writable: bool,
         new_uuid: Any = None,
+        watches: WatchTable | None = None,
         follow: Follow = lambda _notes: None,
         kept: Kept | None = None,
     ) -> None:
         self.kept = kept
         self._pinned = pinned
+        self._watches = watches
         self._follow = follow
         self._followed = 0
         self.buffer = pinned.buffer
@@ -135,6 +154,13 @@ class Tx:
     def server(self) -> str:
         """The id of this server among those of a shared store; empty if it has the store to itself."""
         return self._pinned.server
+
+    @property
+    def watches(self) -> WatchTable:
+        """Raises ReadOnly in a transaction that does not come from a store, so no write can skip the table."""
+        if self._watches is None:
+            raise ReadOnly
+        return self._watches
 
     @property
     def is_open(self) -> bool:
@@ -232,7 +258,7 @@ class Tx:
         self.scratch.clear()
         if self.read_ahead is not None:
             self.read_ahead.clear()
-        part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, kept=kept)
+        part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, watches=self._watches, follow=self._follow, kept=kept)
         mark = (0, 0, 0) if kept is None else kept.mark()
         self._change_part(self.buffer.begin_part)
         try:

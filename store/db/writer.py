@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from threading import Lock, RLock
 from typing import Any, Protocol, TypeVar, cast
 
+from rmctl.store.db.transaction import WatchTable
 from rmctl.store.db.kept import Kept
 from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
 from rmctl.store.environment import Environment, Signal
@@ -122,6 +123,7 @@ class Writer:
     def __init__(
         self,
         environment: Environment,
+        watches: WatchTable,
         connection: PinnedConnection,
         listeners: list[Listener],
         before_commit: Callable[[Tx], None],
@@ -129,6 +131,7 @@ class Writer:
         """`before_commit` writes what the functions have left in memory."""
         self._before_commit = before_commit
         self._environment = environment
+        self._watches = watches
         self._connection = connection
         self._listeners = listeners
         self._hooks: list[CommitHook] = []
@@ -336,6 +339,7 @@ class Writer:
             environment.now(),
             writable=True,
             new_uuid=environment.uuid,
+            watches=self._watches,
             follow=self._tell_followers,
             kept=self._kept,
         )

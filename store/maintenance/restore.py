@@ -18,7 +18,7 @@ from rmctl.store import pauses
 from rmctl.store.db.engine import DATABASE, refuse_network_file_system
 from rmctl.store.db.lock import lock_folder
 from rmctl.store.errors import Refused
-from rmctl.store.maintenance import backups, epochs, restart_audit
+from rmctl.store.maintenance import backups, epochs
 from rmctl.store.maintenance.backups import Verified
 from rmctl.store.resource_rows import checksum
 
@@ -81,7 +81,7 @@ def _prepare(made: Path, file: Path, *, by: str, now: float) -> None:
         connection.execute("PRAGMA journal_mode=DELETE")
         found = connection.execute("SELECT value FROM meta WHERE name = ?", (epochs.NAME,)).fetchone()
         epoch = str(epochs.after_restore(0 if found is None else int(found[0]), now))
-        for name, value in ((pauses.HOLD, hold), (restart_audit.RESTORED, restored), (epochs.NAME, epoch)):
+        for name, value in ((pauses.HOLD, hold), (pauses.RESTORED, restored), (epochs.NAME, epoch)):
             connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (name, value))
         head = connection.execute("SELECT coalesce(max(revision), 0) FROM changes").fetchone()[0]
         revision = max(head + REVISION_GAP, int(now * 1000))

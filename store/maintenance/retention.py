@@ -15,7 +15,6 @@ from rmctl.store.effects import OPEN
 
 KEPT_EFFECTS = 20
 """Kept of each kind for each existing owner, however old they are, because its reconciles read them."""
-RUN_SECONDS = 3600.0
 NAME = "swept"
 Keys = Sequence[tuple[Any, ...]]
 
@@ -30,20 +29,17 @@ def old_effects(tx: Tx, before: float) -> Keys:
     return [tuple(row) for row in tx.execute(old)]
 
 
-def old_runs(tx: Tx) -> Keys:
-    """Keys of the effects of jobs by the clock that finished an hour ago, except for the newest ones.
-
-    A job that runs each minute would have 40,000 of them in a month, and each of its passes reads them.
-    """
-    of_clock = select(labels.c.uid).where(labels.c.kind == "job", labels.c.key == SCHEDULE_LABEL)
+def old_effects_of(tx: Tx, kind: str, label: str, before: float) -> Keys:
+    """Keys of effects that finished before `before` and whose owner has a label, except for each owner's newest."""
+    owners = select(labels.c.uid).where(labels.c.kind == kind, labels.c.key == label)
     newest_first = func.row_number().over(partition_by=effects.c.uid, order_by=effects.c.created_at.desc())
     ranked = (
         select(effects.c.uid, effects.c.key, effects.c.completed_at, newest_first.label("rank"))
-        .where(effects.c.uid.in_(of_clock))
+        .where(effects.c.uid.in_(owners))
         .subquery()
     )
     old = select(ranked.c.uid, ranked.c.key).where(
-        ranked.c.completed_at < tx.now - RUN_SECONDS, ranked.c.rank > KEPT_EFFECTS
+        ranked.c.completed_at < before, ranked.c.rank > KEPT_EFFECTS
     )
     return [tuple(row) for row in tx.execute(old)]
 

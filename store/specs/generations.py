@@ -158,19 +158,16 @@ def problem(resource: AnyResource) -> str:
 
 
 def note_status(tx: Tx, old: AnyResource, new: AnyResource) -> None:
-    """Record since when a generation was ready that is not ready any more, and its image digests.
-
-    While a generation is ready, its condition says since when.
-    """
+    """Record since when a generation was ready, once its condition no longer says so."""
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)
-    if isinstance(new, Bundle | NodeService) and any(pin.digest for pin in new.status.images):
-        is_recorded = old.status.images == new.status.images and old.status.observed_generation == new.generation
-        if not is_recorded:
-            _record_images(tx, new, [pin for pin in new.status.images if pin.digest])
 
 
-def _record_images(tx: Tx, owner: AnyResource, current: Sequence[ImagePin]) -> None:
+def record_images(tx: Tx, old: AnyResource, owner: AnyResource) -> None:
+    """A status hook for kinds with image pins in `status.images`: records their digests with the generation."""
+    current = [pin for pin in owner.status.images if pin.digest]
+    if not current or (old.status.images == owner.status.images and old.status.observed_generation == owner.generation):
+        return
     recorded = {row.generation: row.images for row in tx.execute(_images, {"u": owner.uid})}
     if owner.generation not in recorded:
         close(tx, owner)

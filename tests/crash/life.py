@@ -11,7 +11,7 @@ from rmctl.api.agents.reports import AgentFacts
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
@@ -114,7 +114,7 @@ class Life:
         DROPPED.append(self)
 
     def _boot(self) -> None:
-        self.store = Store.open(self.folder / "data", self.environment, synchronous="OFF")
+        self.store = Store.open(self.folder / "data", self.environment, WATCHES, synchronous="OFF")
         connections = Connections(lambda: Promised(self.environment.signal()))
         facts = AgentFacts(self.store, machine_token=join_token)
         drivers: list[EffectDriver] = [AgentDriver(connections)]

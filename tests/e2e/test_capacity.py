@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.planning.replay import replay
 from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
 from rmctl.store.capacity import ledger
-from rmctl.store.moving import drains, interruptions
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_stage import Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, FIXED, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet

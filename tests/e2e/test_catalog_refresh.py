@@ -17,15 +17,15 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import tags_of
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.resource import Resource
 from rmctl.store import catalogs, events, nodes, resources
+from rmctl.store.capacity import machines
 from rmctl.store.maintenance import memory_audit
-from rmctl.store.moving import machines
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import POOL, a_bundle, a_job_entry
@@ -122,7 +122,7 @@ def ec2(clouds: Clouds) -> CatalogEc2:
 def server(tmp_path: Path, clouds: Clouds, ec2: CatalogEc2) -> Iterator[Server]:
     with ExitStack() as stack:
         clock = Clocked()
-        yield Server(Store.open(tmp_path, clock, synchronous="OFF"), clock, clouds, stack)
+        yield Server(Store.open(tmp_path, clock, WATCHES, synchronous="OFF"), clock, clouds, stack)
 
 
 def test_a_job_waits_for_the_first_catalog_instead_of_falling_to_the_next_tier(server: Server) -> None:

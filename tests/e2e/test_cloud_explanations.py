@@ -16,11 +16,11 @@ from rmctl.cli.views import moves
 from rmctl.cli.views.details import details
 from rmctl.cli.views.prices import purchase_lines
 from rmctl.cli.views.wire import World
+from rmctl.controllers.fleet import drains, interruptions
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.kinds.pool import TierStatus
 from rmctl.resources.wire import to_wire
-from rmctl.store.moving import drains, interruptions
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_sites import ec2_error
 from tests.support.cloud_stage import REGIONS, Clouds, clouds_in

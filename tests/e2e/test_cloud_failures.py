@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.machine_requests import terminate_effect
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, TIER_TAG
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
@@ -16,7 +17,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Rejected
 from rmctl.store import effects, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import drains, interruptions
 from rmctl.store.nodes import restart_clocks
 from tests.simulation.cloud import Fault
 from tests.support.builders import POOL, a_job_entry

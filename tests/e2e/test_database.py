@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -42,7 +43,7 @@ def test_the_page_tells_every_table_and_every_column() -> None:
 
 @pytest.mark.req("T58")
 def test_another_process_reads_what_was_just_committed_while_the_server_has_the_file_open(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: ledger.set_room(tx, "node-a", "local", {"vcpu": (4000, 3000)}))
     store.write(lambda tx: resources.create(tx, Ref("bundle", "ch-1", "default"), a_bundle()))

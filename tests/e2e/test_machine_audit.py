@@ -15,7 +15,7 @@ from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, resources
-from rmctl.store.maintenance.capacity_audit import Finding
+from rmctl.store.capacity.capacity_audit import Finding
 from tests.simulation.cloud import Fault, Odds
 from tests.support.cloud_sites import Reply
 from tests.support.cloud_stage import FLEET, Clouds, Stage, clouds_in, staged

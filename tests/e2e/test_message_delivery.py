@@ -21,6 +21,7 @@ import pytest
 from rmctl.controllers.kinds.alert.controller import AlertController
 from rmctl.controllers.providers import git_worktrees, github
 from rmctl.controllers.providers.messages import MailServer, MessageDriver
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
@@ -218,7 +219,7 @@ class Server:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    with closing(Store.open(tmp_path, environment := Threads())) as store:
+    with closing(Store.open(tmp_path, environment := Threads(), WATCHES)) as store:
         made = Server(store)
         manager = Manager(store, environment, {"alert": AlertController()}, [made.driver])
         manager.start()

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
-from rmctl.store.capacity import ledger
-from rmctl.store.maintenance import capacity_audit
+from rmctl.store.capacity import capacity_audit, ledger
 from rmctl.store.store import Store
 from tests.architecture.tree import ROOT
 from tests.property.test_ledger_laws import overbooked
@@ -24,7 +24,7 @@ def test_two_times_two_hundred_requests_never_book_an_atom_twice(tmp_path: Path,
     data = tmp_path / "data"
     prepare(data)
     counts = _both(data / "state.db", placers)
-    store = Store.open(data, Threads(), synchronous="OFF")
+    store = Store.open(data, Threads(), WATCHES, synchronous="OFF")
     with store.read() as tx:
         claimed = ledger.list_allocations(tx)
         wrong = [one for one in capacity_audit.audit(tx) if one.kind == "ledger"]

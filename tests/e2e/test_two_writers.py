@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import queue
@@ -36,7 +37,7 @@ def test_the_library_of_that_test_has_the_fix_of_the_race() -> None:
 
 
 def _wake_all(data: Path) -> None:
-    store = Store.open(data, Threads(), synchronous="OFF")
+    store = Store.open(data, Threads(), WATCHES, synchronous="OFF")
     store.write_all([partial(queue.enqueue, ref=Ref("pool", f"k-{number}")) for number in range(KEYS)])
     store.close()
 

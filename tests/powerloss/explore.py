@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store import resources
 from rmctl.store.errors import Refused
@@ -88,7 +89,7 @@ def _check(path: Path, acknowledged: set[str], survey: Survey) -> None:
 
 def _names_by_store(folder: Path) -> set[str]:
     """The names of the stored resources, read by the store, which also verifies checksums and completes the schema."""
-    store = Store.open(folder, Threads())
+    store = Store.open(folder, Threads(), WATCHES)
     try:
         with store.read() as tx:
             return {bundle.name for bundle in resources.list_all(tx, "bundle")}

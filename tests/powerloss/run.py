@@ -11,6 +11,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -23,7 +24,7 @@ EACH = 12
 
 
 def main(folder: Path, synchronous: str) -> None:
-    store = Store.open(folder, Threads(), synchronous=synchronous)
+    store = Store.open(folder, Threads(), WATCHES, synchronous=synchronous)
     store.write(_checkpoint_often)
     notes = os.open(folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     writers = [threading.Thread(target=_write, args=(store, notes, number)) for number in range(WRITERS)]

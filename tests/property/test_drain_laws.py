@@ -14,8 +14,10 @@ from sqlalchemy import delete
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.drain.controller import DrainController
 from rmctl.controllers.kinds.node.controller import NodeController
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
@@ -30,7 +32,6 @@ from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.tables import schema
 from rmctl.store.errors import Conflict, InsufficientCapacity
-from rmctl.store.moving import drains
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.controllers_node import facts
@@ -42,7 +43,7 @@ from tests.support.stores import bypass_writer
 CLOCK = Clocked()
 ENGINE = open_engine(None)
 prepare(ENGINE, CLOCK)
-STORE = Store(ENGINE, CLOCK)
+STORE = Store(ENGINE, CLOCK, WATCHES)
 NODE, DRAIN = Ref("node", "m1"), Ref("drain", "m1")
 CONTROLLERS: dict[Ref, Any] = {NODE: NodeController(), DRAIN: DrainController()}
 JOBS = [Ref("job", f"b.primary.j{number}", "default") for number in range(2)]

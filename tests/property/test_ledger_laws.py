@@ -11,15 +11,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.placement import Amounts, Request
 from rmctl.resources.devices import WHOLE, Booking, Device
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import resources
-from rmctl.store.capacity import device_bookings, ledger, windows
+from rmctl.store.capacity import capacity_audit, device_bookings, ledger, windows
 from rmctl.store.errors import InsufficientCapacity
-from rmctl.store.maintenance import capacity_audit
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
@@ -32,7 +32,7 @@ IDS = tuple(f"a{n}" for n in range(6))
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
     clock = Clocked()
     clock.time = 120.0
-    opened = Store.open(Path(tmp_path_factory.mktemp("ledger")), clock)
+    opened = Store.open(Path(tmp_path_factory.mktemp("ledger")), clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for node in NODES:
         opened.write(lambda tx, node=node: resources.create(tx, Ref("node", node), {"pool": "local"}))

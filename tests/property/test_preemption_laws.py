@@ -14,7 +14,7 @@ from rmctl.resources.devices import WHOLE
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.intervals import Hold, peak
 from rmctl.store import resources
-from rmctl.store.maintenance import capacity_audit
+from rmctl.store.capacity import capacity_audit
 from rmctl.store.notifications import Released, ResourceDeleted, ResourceWritten
 from tests.support.reservation_world import ReservationWorld
 from tests.support.sampling import share

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
@@ -135,7 +136,7 @@ def clock() -> Clocked:
 
 @pytest.fixture(scope="module")
 def store(clock, tmp_path_factory):
-    opened = Store.open(tmp_path_factory.mktemp("queue"), clock, synchronous="OFF")
+    opened = Store.open(tmp_path_factory.mktemp("queue"), clock, WATCHES, synchronous="OFF")
     yield opened
     opened.close()
 

@@ -13,6 +13,7 @@ from sqlalchemy import update
 
 from rmctl.api.http import messages, queries
 from rmctl.api.http.resources import lists
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
@@ -62,7 +63,7 @@ numbers = itertools.count()
 
 @pytest.fixture(scope="module")
 def store():
-    made = Store.in_memory(Clocked(1_700_000_000.75))
+    made = Store.in_memory(Clocked(1_700_000_000.75), WATCHES)
     yield made
     made.close()
 
@@ -131,7 +132,7 @@ def test_a_list_is_answered_with_the_letters_of_its_documents(store):
 
 
 def test_no_row_is_printed_that_does_not_match_its_checksum(request):
-    store = Store.in_memory(Clocked())  # not the shared one, which other tests list
+    store = Store.in_memory(Clocked(), WATCHES)  # not the shared one, which other tests list
     request.addfinalizer(store.close)
     ref = Ref("template", "rotten", "elsewhere")
 

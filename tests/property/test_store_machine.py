@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule, run_state_machine_as_test
 from sqlalchemy import Connection, delete, select
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
@@ -41,7 +42,7 @@ FINALIZER = "test/kept"
 @contextmanager
 def transaction() -> Iterator[Tx]:
     with CONNECTIONS[-1].begin():
-        yield Tx(PinnedConnection(CONNECTIONS[-1]), CLOCK.now(), writable=True, new_uuid=CLOCK.uuid)
+        yield Tx(PinnedConnection(CONNECTIONS[-1]), CLOCK.now(), writable=True, new_uuid=CLOCK.uuid, watches=WATCHES)
 
 
 def contents() -> list[list[tuple[Any, ...]]]:

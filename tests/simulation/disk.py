@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, event
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx
@@ -71,7 +72,7 @@ class SimStore(Store):
     """
 
     def __init__(self, disk: Disk, environment: Simulated) -> None:
-        super().__init__(disk.engine, environment)
+        super().__init__(disk.engine, environment, WATCHES)
         self.publishing = self.writer.publishing = Publishing(disk.scheduler)  # type: ignore[assignment]
         self._disk = disk
         self._inside = Publishing(disk.scheduler)
@@ -152,7 +153,7 @@ class Disk:
         held.begin(writing=False)
         held.driver.execute("SELECT count(*) FROM meta").fetchone()
         try:
-            yield Tx(held, now(), writable=False)
+            yield Tx(held, now(), writable=False, watches=WATCHES)
         finally:
             held.rollback()
             self._readers.append(held)
@@ -160,7 +161,7 @@ class Disk:
     @contextmanager
     def write(self, environment: Simulated) -> Iterator[Tx]:
         """Write the initial state before the simulation starts."""
-        with bypass_writer(Store(self.engine, environment)) as tx:
+        with bypass_writer(Store(self.engine, environment, WATCHES)) as tx:
             yield tx
 
     def fill(self, *, full: bool) -> None:

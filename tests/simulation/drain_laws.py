@@ -11,7 +11,7 @@ from rmctl.api.http.resources import uncordoning
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.resource import Resource
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -148,5 +148,5 @@ class DrainLaws:
         for node in self._world.nodes:
             if not self._closed[node.name]:
                 for row in ledger.block_rows(tx, node.name):
-                    if row.reason == ledger.DRAINING:
+                    if row.reason == DRAINING:
                         yield f"{node.name} was opened, and is closed by {row.cause}"

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from rmctl.api.http.operations import promotion
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.undo_guarding import guard_rollout
+from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import drains
 from tests.simulation import features
 from tests.simulation.disruption_laws import ready_instance
 from tests.simulation.features import Feature

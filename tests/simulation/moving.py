@@ -10,13 +10,13 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import uncordoning
 from rmctl.api.http.resources.migrations import system_fields
+from rmctl.controllers.fleet import drains, interruptions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.resources.names import Ref, people
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import drains, interruptions
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

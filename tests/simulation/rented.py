@@ -7,9 +7,9 @@ from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
+from rmctl.store.capacity.machines import MACHINE_FINALIZER
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
-from rmctl.store.moving.machines import MACHINE_FINALIZER
 from tests.simulation.agent import SimAgent
 from tests.simulation.cloud import CloudWorld, Order, SimulatedCloud
 from tests.simulation.machines import join_token

@@ -13,8 +13,8 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import NewMachine
 from rmctl.store import resources
+from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import machines
 from tests.simulation.cloud import Fault, Odds
 from tests.simulation.profiles import TIER, Profile
 from tests.simulation.stories import write

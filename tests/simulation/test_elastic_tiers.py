@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
+from rmctl.controllers.fleet import drains
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import drains
 from tests.simulation.cloud import CloudWorld, Odds
 from tests.simulation.profiles import TIER, Profile
 from tests.simulation.stories import delete, put, until, write

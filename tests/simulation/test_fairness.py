@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
@@ -66,7 +67,7 @@ class Bench:
     def __init__(self, seed: int, *, seconds: float) -> None:
         self.scheduler = Punctual(seed, drift=0.0)
         self.environment = Simulated(self.scheduler, "server")
-        self.store = Store.in_memory(self.environment)
+        self.store = Store.in_memory(self.environment, WATCHES)
         self.controller = Counted(self.scheduler, seconds=seconds)
         self.errors: list[BaseException] = []
 

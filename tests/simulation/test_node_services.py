@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
+from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import resources
-from rmctl.store.moving import drains
 from tests.simulation.agent import SimAgent
 from tests.simulation.profiles import Profile
 from tests.simulation.stories import delete, put, until, write

@@ -25,6 +25,7 @@ from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.agents.service import AgentService, forget_command
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
 from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.names import Ref
@@ -347,7 +348,7 @@ async def gone(pid: int) -> None:
 
 @contextlib.asynccontextmanager
 async def a_world(folder: Path, *, heartbeat_seconds: float = 5.0, **pool: Any) -> AsyncIterator[World]:
-    store = Store.open(folder / "store", Threads())
+    store = Store.open(folder / "store", Threads(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool(**pool)))
     world = World(folder, store, heartbeat_seconds)
     await world.open()

@@ -22,7 +22,7 @@ from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, TIER_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import conditions
@@ -92,7 +92,7 @@ class CascadeStage:
         self.agents: dict[str, Agent] = {}
         """By node."""
         self._cloud = clouds.client(kind)
-        self.store = Store.in_memory(self.clock)
+        self.store = Store.in_memory(self.clock, WATCHES)
         self.restart()
 
     def restart(self) -> None:

@@ -17,6 +17,7 @@ from rmctl.controllers.providers.machines.aws import Aws
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.providers.machines.oci import Oci
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.names import Ref
@@ -66,7 +67,7 @@ class Stage:
         self.site = site
         self.region = REGIONS[kind]
         self._cloud = cloud
-        self.store = Store.open(folder, clock)
+        self.store = Store.open(folder, clock, WATCHES)
         self._fleet = Fleet(self.store)
         self._fleet.hydrate()
         self.store.write(lambda tx: resources.create(tx, POOL, a_pool()))

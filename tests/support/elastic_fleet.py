@@ -23,7 +23,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -161,7 +161,7 @@ class ElasticFleet:
             self._connect(agent)
 
     def _start_server(self) -> None:
-        self.store = Store.open(self._directory, self.clock, synchronous="OFF")
+        self.store = Store.open(self._directory, self.clock, WATCHES, synchronous="OFF")
         self._connections = Connections(partial(InlinePromise, self._obey))
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]

@@ -15,6 +15,7 @@ from rmctl.agent.server.connection import OPTIONS, pauses
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -44,7 +45,7 @@ def prepare(store: Store, names: list[str], pool: str = "default") -> None:
 
 def prepare_folder(folder, names: list[str]) -> None:
     """As `prepare`, for the data folder of a server that is not running."""
-    store = Store.open(folder, Threads(), synchronous="OFF")
+    store = Store.open(folder, Threads(), WATCHES, synchronous="OFF")
     try:
         prepare(store, names)
     finally:

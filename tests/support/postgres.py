@@ -18,6 +18,7 @@ from pathlib import Path
 import psutil
 import psycopg
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import open_engine
@@ -149,7 +150,7 @@ def open_store(
 ) -> PostgresStore:
     """The store goes by the clock of the environment, not by that of the database."""
     return PostgresStore.connect(
-        url, folder, environment, DatabaseClock(time.monotonic, 0.0), migrations, limits=limits
+        url, folder, environment, WATCHES, DatabaseClock(time.monotonic, 0.0), migrations, limits=limits
     )
 
 

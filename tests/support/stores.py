@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
@@ -22,13 +23,19 @@ def bypass_writer(store: Store) -> Iterator[Tx]:
     """A write transaction that the writer, its caches and its listeners know nothing about."""
     environment = store._environment
     with store.engine.connect() as connection, connection.begin():
-        yield Tx(PinnedConnection(connection), environment.now(), writable=True, new_uuid=environment.uuid)
+        yield Tx(
+            PinnedConnection(connection),
+            environment.now(),
+            writable=True,
+            new_uuid=environment.uuid,
+            watches=store.watches,
+        )
 
 
 def open_store(folder: Path, environment: Environment) -> Store:
     """The store of a folder for tests of the parts above it. With RMCTL_POSTGRES=1 it is on PostgreSQL."""
     if os.environ.get("RMCTL_POSTGRES") != "1":
-        return Store.open(folder, environment, synchronous="OFF")
+        return Store.open(folder, environment, WATCHES, synchronous="OFF")
     from tests.support import postgres
 
     return postgres.open_store(postgres.url_of(folder), folder, environment)

@@ -12,6 +12,7 @@ from random import Random
 from rmctl.controllers.kinds.reservation.placers import PLACERS, Placed, PlacerContext
 from rmctl.controllers.placement_requests import policy_of
 from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.devices import Device
@@ -32,7 +33,7 @@ LIMITS = {"rmctl/cap.devices.limits": "1"}
 
 def prepare(data: Path) -> None:
     """A hundred atoms on ten nodes."""
-    store = Store.open(data, Threads(), synchronous="OFF")
+    store = Store.open(data, Threads(), WATCHES, synchronous="OFF")
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for number in range(NODES):
         name = f"n{number}"
@@ -53,7 +54,7 @@ def a_reservation(name: str, draw: Random) -> Reservation:
 
 def main(database: Path, placer: str, name: str) -> tuple[int, int]:
     """How many it placed, and how many races it lost."""
-    store = Store(open_engine(database, synchronous="OFF", module=driver()), Threads())
+    store = Store(open_engine(database, synchronous="OFF", module=driver()), Threads(), WATCHES)
     store.start()
     fleet = Fleet(store, Scheduling(placer=placer))
     fleet.hydrate()

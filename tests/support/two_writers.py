@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store import queue
 from rmctl.store.db.engine import library_warning, open_engine
@@ -27,7 +28,7 @@ def driver() -> Any:
 def main(database: Path, log: Path) -> int:
     """How many keys it completed."""
     environment = Threads()
-    store = Store(open_engine(database, synchronous="OFF", module=driver()), environment)
+    store = Store(open_engine(database, synchronous="OFF", module=driver()), environment, WATCHES)
     store.start()
     print("ready", flush=True)
     sys.stdin.readline()

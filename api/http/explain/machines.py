@@ -17,8 +17,8 @@ from rmctl.resources.records.backoff_groups import group_backoffs
 from rmctl.resources.records.machine import BOOT_TIMEOUT
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, nodes, resources
+from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import machines
 
 Row = tuple[str, ...]
 LAUNCH = "RunMachine"

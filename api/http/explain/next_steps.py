@@ -8,11 +8,11 @@ from rmctl.api.http.explain import machines
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, shown
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
 from rmctl.resources.resource import Resource
 from rmctl.store import pauses, resources, workflow_runs, workflow_steps
 from rmctl.store.capacity import ledger
-from rmctl.store.capacity.ledger import DRAINING
 from rmctl.store.db.transaction import Tx
 
 Stored = Resource[Any, Any]

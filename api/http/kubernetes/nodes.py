@@ -21,11 +21,11 @@ from rmctl.api.http.resources.writes import Patch, Stored
 from rmctl.api.http.services import Services
 from rmctl.api.http.summary import condition, short
 from rmctl.api.http.threads import Hub, Threads
-from rmctl.placement.filters import DRAINING
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION

@@ -17,13 +17,13 @@ from rmctl.api.http.resources.endpoints import ROOT, write_options
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
+from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import drains
 
 OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty")
 """The fields of a drain that a request sets."""

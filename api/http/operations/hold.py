@@ -14,11 +14,13 @@ from rmctl.api.http.json_yaml import load_json
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
+from rmctl.controllers.fleet import restart_audit
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.store import pauses
+from rmctl.store.capacity import capacity_audit
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import capacity_audit, integrity, memory_audit, restart_audit
+from rmctl.store.maintenance import integrity, memory_audit
 
 
 class HoldRoutes:

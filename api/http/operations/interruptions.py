@@ -15,6 +15,7 @@ from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
+from rmctl.controllers.fleet import interruptions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec
@@ -23,7 +24,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import interruptions
 
 OPTIONS = ("kind", "deadline", "reason", "strategies", "lapseAfterSeconds")
 """The fields of an interruption that a request sets."""

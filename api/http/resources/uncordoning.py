@@ -10,6 +10,7 @@ from rmctl.api.http.problems import conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
 from rmctl.api.http.resources.references import References
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.move_rules import has_had_turn, is_past_return
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -18,11 +19,11 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_key, people
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import drains
 
 UNCORDONED_ANNOTATION = "rmctl/uncordoned"
 """When the node was last opened. Written each time, so that a pass that is about to terminate its machine conflicts."""
@@ -46,7 +47,7 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
         raise conflict(node.ref, f"{requested}, and cannot be cancelled: `rmctl why {node.ref}` shows its progress")
     found = resources.find(tx, Ref("drain", name))
     drain = found if isinstance(found, Drain) else None
-    closed = any(row.reason in (ledger.DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
+    closed = any(row.reason in (DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
     if not closed and (drain is None or not drain.runs):
         return {"node": name, "outcome": "unchanged", "jobs": []}
     outcomes = () if drain is None else tuple(_outcomes(tx, drain, abort_moves=abort_moves))

@@ -13,7 +13,6 @@ from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.supply import Supply
-from rmctl.placement.filters import DRAINING
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
@@ -22,6 +21,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import ROLES, Ref, job_key
+from rmctl.resources.records.allocation import DRAINING
 
 TERMINATE = "TerminateMachine"
 

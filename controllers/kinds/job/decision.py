@@ -19,12 +19,11 @@ from rmctl.controllers.kinds.job.recovery import (
 )
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.decision import Decision, Facts, FreeSlot, Release, Reserve, TakeSlot, Vacant
-from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine

@@ -18,7 +18,6 @@ from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView, Request
-from rmctl.placement.filters import DRAINING
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
@@ -31,7 +30,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.move_slot import MoveSlot
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from rmctl.controllers.kinds.node.lifecycle import Liveness
 from rmctl.controllers.kinds.node.machine import is_ordered
 from rmctl.controllers.runtime.decision import Block, Unblock
-from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
 """The reason in the words of the placer, and who set it: empty for this controller."""

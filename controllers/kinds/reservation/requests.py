@@ -10,14 +10,13 @@ from rmctl.controllers.placement_requests import asks_of_devices, policy_of
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy, Request, capability_labels
-from rmctl.placement.filters import DRAINING
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, ReservationSpec, ReservedAmounts
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation
 
 DEVICE_LIMITS = "devices.limits"
 TOO_LATE = "has ended: no place was found for it in time"

@@ -30,11 +30,11 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
 from rmctl.resources.resource import Resource
 from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resources
+from rmctl.store.capacity import machines
+from rmctl.store.capacity.capacity_audit import Finding
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
-from rmctl.store.maintenance.capacity_audit import Finding
-from rmctl.store.moving import machines
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.machines")

@@ -33,8 +33,8 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, nodes, resources
+from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import machines
 from rmctl.store.store import Store
 
 POLL_SECONDS = 10.0

@@ -12,6 +12,7 @@ import psycopg
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 
+from rmctl.store.db.transaction import WatchTable
 from rmctl.store import changes
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.health import TIMEOUT_SECONDS, Health
@@ -56,6 +57,7 @@ class PostgresStore(SharedStore):
         url: str,
         engine: Engine,
         environment: Environment,
+        watches: WatchTable,
         *,
         hosts: Hosts,
         clock: DatabaseClock,
@@ -71,7 +73,7 @@ class PostgresStore(SharedStore):
         health = Health(limits.timeout_seconds)
         self._reading = Pool(self._open_connection, limits.connections - RESERVED_CONNECTIONS, environment, health)
         self._flushing = Pool(self._open_connection, 1, environment, health)
-        super().__init__(engine, environment, folder=lock.path.parent, lock=lock, health=health)
+        super().__init__(engine, environment, watches, folder=lock.path.parent, lock=lock, health=health)
         hosts.durable = lambda: self.writer.published
 
     @classmethod
@@ -80,6 +82,7 @@ class PostgresStore(SharedStore):
         url: str,
         folder: Path,
         environment: Environment,
+        watches: WatchTable,
         clock: DatabaseClock,
         migrations: Path | None = None,
         *,
@@ -107,7 +110,7 @@ class PostgresStore(SharedStore):
                         f"check --store, restore a backup, or remove {lock.path} to use it anyway"
                     )
             lock.name_store(found)
-            store = cls(url, engine, environment, hosts=hosts, clock=clock, lock=lock, limits=limits)
+            store = cls(url, engine, environment, watches, hosts=hosts, clock=clock, lock=lock, limits=limits)
             undo.pop_all()
             undo.callback(store.close)
             store._refuse_lost_revisions(lock.revision)
@@ -185,7 +188,7 @@ class PostgresStore(SharedStore):
         """A commit is visible a moment before it is durable. The snapshot waits for that. Raises Failed."""
         try:
             with self._snapshot() as connection:
-                yield Tx(connection, self._environment.now(), writable=False)
+                yield Tx(connection, self._environment.now(), writable=False, watches=self.watches)
         except ERRORS as error:
             translated = translate_error(error)
             if translated is error:

@@ -18,6 +18,7 @@ from rmctl.api.agents.messages import hello_of
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import inventory_from_wire
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import NicStatus, Node, NodeSpec, NodeStatus
@@ -142,7 +143,7 @@ def test_what_a_machine_has_reaches_the_store_and_its_node_shows_it(tmp_path: Pa
     taken.machine_id = "0123456789abcdef"
     said = hello_of(wire.Hello(node="a", boot_id="b", inventory=taken), 0.0)
     facts = NodeFacts("a", said.boot_id, said.inventory, 1.0, connected=True)
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: nodes.put_facts(tx, facts))
     with store.read() as tx:
         stored = nodes.facts(tx, "a")

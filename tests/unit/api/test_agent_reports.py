@@ -17,6 +17,7 @@ from rmctl.api.agents.reports import TAKEOVERS, WITHIN_SECONDS, AgentFacts, Dupl
 from rmctl.api.http.operations.diagnosis import describe_agents
 from rmctl.cli.diagnosis import connections
 from rmctl.controllers.providers.agent_commands import StopJob
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail
 from rmctl.resources.records.allocation import Allocation
@@ -45,7 +46,7 @@ def clock() -> Clocked:
 
 @pytest.fixture
 def store(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
-    opened = Store.open(tmp_path / "data", clock)
+    opened = Store.open(tmp_path / "data", clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: node_credentials.issue_join(tx, TOKEN, "node-a", pool="local", labels={"rack": "r1"}))
     yield opened

@@ -11,11 +11,12 @@ import pytest
 from rmctl.api.agents.messages import Malformed, parse_notice
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.controllers.fleet import interruptions
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import events, queue, resources
 from rmctl.store.capacity import ledger
-from rmctl.store.moving import interruptions
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
@@ -25,7 +26,7 @@ REF = Ref("interruption", "node-a")
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path / "data", Clocked())
+    opened = Store.open(tmp_path / "data", Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: resources.create(tx, Ref("node", "node-a"), {"pool": POOL.name}))
     yield opened

@@ -12,6 +12,7 @@ from rmctl.api.agents.hello import Welcomed, accept_hello
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.old_agents import translator_for
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.job import JobSpec, JobStatus, Refusal
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory
@@ -56,7 +57,7 @@ def test_other_jobs_and_newer_agents_get_the_plain_command() -> None:
 @pytest.mark.parametrize(("again", "avoided", "due"), [(UPGRADED, ["other"], True), (FIRST, ["old", "other"], False)])
 def test_an_upgraded_agent_is_asked_again_immediately(again: Hello, avoided: list[str], due: bool) -> None:
     clock = Clocked()
-    with closing(Store.in_memory(clock)) as store, bypass_writer(store) as tx:
+    with closing(Store.in_memory(clock, WATCHES)) as store, bypass_writer(store) as tx:
         resources.create(tx, POOL, a_pool())
         node_credentials.issue_join(tx, FIRST.join_token, "old", pool="local", labels={})
         assert isinstance(accept_hello(tx, FIRST, epochs.get(tx), ""), Welcomed)

@@ -12,6 +12,7 @@ import pytest
 
 from rmctl.cli.server.clouds import check_agent_address, connect, drivers
 from rmctl.cli.server.settings import ServerSettings
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
@@ -102,7 +103,7 @@ def test_a_store_keeps_the_name_of_its_fleet(tmp_path: Path) -> None:
     clouds = connect(parse(ServerSettings, {"data": "data", "aws": {}}, path="settings"))
     found = []
     for folder in ("one", "one", "two"):
-        store = Store.open(tmp_path / folder, clock)
+        store = Store.open(tmp_path / folder, clock, WATCHES)
         (driver,) = drivers(clouds, store, clock, str)
         found.append(driver.fleet)
         store.close()

@@ -11,6 +11,7 @@ import pytest
 from rmctl.controllers.expansion import expand
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import condition
@@ -31,7 +32,7 @@ WAITS = None
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
     """With one node, which has room for two jobs."""
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
 
     def fill(tx: Tx) -> None:
         resources.create(tx, POOL, a_pool())

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.reservation.controller import RETRY_SECONDS
-from rmctl.store.moving import drains
 from tests.support.reservation_world import ReservationWorld
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.planning.reservation_preview import preview_reservation
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.instants import rfc3339
@@ -27,7 +28,7 @@ LABELS = {"rmctl/cap.devices.limits": "1"}
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool(ranking="weighted")))
     yield opened
     opened.close()

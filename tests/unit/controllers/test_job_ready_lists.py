@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.kinds.bundle.watches import endpoint_changed
 from rmctl.controllers.kinds.job.delisting import RELOAD_SECONDS, SIGNAL_TIMEOUT_SECONDS
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.job_files import files_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
-from rmctl.store.write_hooks import has_moved
 from tests.support.job_stage import Stage, a_job, begun, stage
 
 WEB = {"job": "ch/primary/web", "node": "node-a", "address": "at-node-a", "port": 81}
@@ -270,7 +270,7 @@ def test_a_change_of_readiness_enqueues_the_bundles_that_list_the_job() -> None:
     web.spec(requirements=TOO_BIG).run()
     deferred = web.job
     web.told("ready", ready=False).run()
-    assert (has_moved(ready, deferred), has_moved(deferred, web.job)) == (False, True)
+    assert (endpoint_changed(ready, deferred), endpoint_changed(deferred, web.job)) == (False, True)
 
 
 def test_a_primary_restarts_for_new_addresses_after_its_backup() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.health import HealthReport
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Block, Decision, Unblock
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
@@ -147,7 +148,7 @@ def test_jobs_that_end_at_once_everywhere_are_not_the_nodes_fault() -> None:
 
 @pytest.mark.req("FA16")
 def test_refusals_of_all_jobs_count_but_those_of_an_invalid_spec_and_what_was_withdrawn(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     answers = [
         Rejected("no room", "JOB_REJECTED_NO_CAPACITY"),
@@ -179,7 +180,7 @@ def test_refusals_of_all_jobs_count_but_those_of_an_invalid_spec_and_what_was_wi
 
 def test_a_pass_sees_refusals_ends_and_rows_as_the_store_has_them(tmp_path) -> None:  # type: ignore[no-untyped-def]
     """An end that was asked for, one after a while and one that was ready before are no sign of anything."""
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     clock = Clocked().now()
     ends = [
         an_end("a", 0, at=clock),
@@ -209,7 +210,7 @@ def test_a_pass_sees_refusals_ends_and_rows_as_the_store_has_them(tmp_path) -> N
 
 
 def test_what_lives_on_an_unhealthy_node_is_what_may_bring_it_back(tmp_path) -> None:  # type: ignore[no-untyped-def]
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("node", "node-a")
     ill = NodeStatus(unhealthy=Unhealthy(since=NOW, reason="Rejections", message="refused 3 starts"))
     living = replace(an_end("a", 0), state="running", code=None, started_at=NOW + 3)

@@ -11,8 +11,8 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Preempt
 from rmctl.resources.instants import rfc3339
 from rmctl.store import resources
+from rmctl.store.capacity import capacity_audit
 from rmctl.store.errors import InsufficientCapacity
-from rmctl.store.maintenance import capacity_audit
 from rmctl.store.pauses import PAUSED
 from tests.support.queue_keys import commit_decision
 from tests.support.reservation_world import START, ReservationWorld

@@ -14,6 +14,7 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain, preview
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.spares_preview import buy_spares
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.placement import Amounts, NodeView
 from rmctl.resources.cron import next_time
@@ -34,7 +35,7 @@ JOB = Ref("job", "ch.primary.web", "default")
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(partial(resources.create, ref=POOL, document=a_pool()))
     opened.write(partial(resources.create, ref=BUNDLE, document=a_bundle(a_job_entry("web"), pool=POOL.name)))
     yield opened

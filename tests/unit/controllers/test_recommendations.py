@@ -8,16 +8,18 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.kinds.interruption import InterruptionController
 from rmctl.controllers.kinds.pool import PoolController
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.store import resources
+from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import interruptions, machines
 from rmctl.store.store import Store
 from tests.support.builders import POOL
 from tests.support.fake_environment import Clocked
@@ -30,7 +32,7 @@ TIER = {"kind": "aws", "scaleOut": "elastic", "region": "eu-central-1", "candida
 class Cloud:
     def __init__(self, directory: Path) -> None:
         self.clock = Clocked()
-        self.store = Store.open(directory, self.clock)
+        self.store = Store.open(directory, self.clock, WATCHES)
 
     def add_pool(self, *tiers: str) -> None:
         self.store.write(lambda tx: resources.create(tx, POOL, {"tiers": [{**TIER, "name": name} for name in tiers]}))

@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.replay import Replay, replay
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.runtime.fleet import Fleet, claim_of
 from rmctl.placement.plugins.interface import Plugin, Scorer
@@ -38,7 +39,7 @@ PAIR = {"devices": [{"class": "gpu", "count": 2}]}
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for name in ("a", "b"):
         opened.write(lambda tx, name=name: a_node(tx, name))

@@ -11,6 +11,7 @@ import pytest
 from rmctl import Spec, resource_manager
 from rmctl.controllers.definitions.files.discovery import Folders
 from rmctl.controllers.definitions.files.watching import FileWatch
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.store import Store
@@ -78,7 +79,7 @@ def test_a_source_that_can_never_come_is_refused(sources: dict[str, Any], why: s
 @pytest.mark.req("T53")
 def test_a_file_that_changed_since_before_the_pass_wakes_its_user_once(tmp_path: Path) -> None:
     clock = Clocked()
-    store = Store.open(tmp_path / "data", clock, synchronous="OFF")
+    store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
     used, ref = tmp_path / "used", Ref("clock", "c", "default")
     used.write_text("one")
     status = used.stat()
@@ -108,7 +109,7 @@ def test_a_file_that_changed_since_before_the_pass_wakes_its_user_once(tmp_path:
 
 def test_a_module_beside_a_definition_wakes_the_resources_of_its_kind(tmp_path: Path) -> None:
     clock = Clocked()
-    store = Store.open(tmp_path / "data", clock, synchronous="OFF")
+    store = Store.open(tmp_path / "data", clock, WATCHES, synchronous="OFF")
     folder, ref = tmp_path / "resource-managers", Ref("clock", "c", "default")
     folder.mkdir()
     (folder / "clock.resource_manager.py").touch()

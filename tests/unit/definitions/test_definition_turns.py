@@ -11,6 +11,7 @@ import pytest
 
 from rmctl import Result, Spec, condition_true, resource_manager
 from rmctl.controllers.definitions.server.fairness import AT_ONCE_IN_A_ROW, LONG_SECONDS, RunnerQuota
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue
 from rmctl.store.queue import Claim
@@ -25,7 +26,7 @@ class Line:
 
     def __init__(self) -> None:
         self.clock = Clock()
-        self.store = Store.in_memory(self.clock)
+        self.store = Store.in_memory(self.clock, WATCHES)
         self.turns = RunnerQuota(WORKERS, lambda _: 1.0, self.clock.monotonic)
         self.ready: list[Claim] = []
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import Pool, PoolSpec, PoolStatus
@@ -32,5 +33,5 @@ def test_the_text_is_the_canonical_json_of_the_object() -> None:
         created_at=1000.5,
         deletion_timestamp=1001.0,
     )
-    with closing(Store.in_memory(Clocked())) as store, store.read() as tx:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as store, store.read() as tx:
         assert change_of(tx, with_texts(pool)) == canonical(to_wire(pool))

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.kinds.job import JobStatus
@@ -29,7 +30,7 @@ START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     yield opened
     opened.close()
 

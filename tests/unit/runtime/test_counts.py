@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from benchmarks.cycle import Instant, OneEffect
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
@@ -34,7 +35,7 @@ class Cycle:
 
     def __init__(self, folder: Path) -> None:
         clock = Still()
-        self.store = Store.open(folder, clock)
+        self.store = Store.open(folder, clock, WATCHES)
         self.store.write(lambda tx: [resources.create(tx, key, a_pool()) for key in KEYS])
         self.store.write(lambda tx: [queue.remove(tx, key) for key in KEYS])
         fleet = Fleet(self.store)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime import outcomes
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.effects import EffectWorkers
@@ -64,7 +65,7 @@ class Driver:
 def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr("rmctl.controllers.runtime.environment.AGAIN_SECONDS", 0.0)
     clock = Clocked()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     fleet = Fleet(store)
     fleet.hydrate()
     passes = Passes(store, fleet, clock, {"pool": FailsForOne()}, together=1, started_at=1000.0)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.conditions import condition
@@ -83,7 +84,7 @@ def served(store: Store, clock: Clocked, driver: Driver, *, dry: bool, found: Ca
 @pytest.mark.req("T40")
 def test_effects_are_recorded_and_not_begun_until_the_setting_goes(tmp_path: Path) -> None:
     clock, driver = Clocked(), Driver()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     served(store, clock, driver, dry=True, found=lambda tx: states(tx) == ["pending"])
     assert (driver.calls, held_by(store)) == ([], "settings")
@@ -95,7 +96,7 @@ def test_effects_are_recorded_and_not_begun_until_the_setting_goes(tmp_path: Pat
 @pytest.mark.req("T40")
 def test_a_hold_of_a_person_outlives_the_setting(tmp_path: Path) -> None:
     clock, driver = Clocked(), Driver()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: pauses.hold_effects(tx, "wait for me", by="ada"))
     for dry in (True, False):

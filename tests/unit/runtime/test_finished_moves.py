@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
 from rmctl.resources.conditions import condition, merge
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.tables import resources as table
@@ -22,7 +24,7 @@ from tests.support.fake_environment import Clocked
 class Kept:
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
-        self.store = Store.open(folder, self.clock)
+        self.store = Store.open(folder, self.clock, WATCHES)
         self.upkeep = Housekeeping(self.store, self.clock, Retention())
 
     def add(self, kind: str, name: str, spec: dict[str, object], **status: object) -> Ref:
@@ -75,7 +77,7 @@ def test_after_a_day_all_that_is_over_goes(kept: Kept) -> None:
     kept.clock.time += DAY_SECONDS - 1
     kept.migration("new", job="x/primary/y")
     assert kept.left() == ["new", "old", "under-way", "node-a", "node-b", "node-c", "node-d"]
-    kept.store.write(partial(ledger.unblock, node="node-a", reason=ledger.DRAINING, cause="drain/node-a"))
+    kept.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause="drain/node-a"))
     kept.clock.time += 2
     assert kept.left() == ["new", "under-way", "node-b", "node-d"]
 
@@ -85,7 +87,7 @@ def test_a_drain_stays_while_it_keeps_its_node_closed(kept: Kept) -> None:
     drain = kept.add("drain", "node-a", {"node": "node-a"}, phase="done")
     kept.clock.time += 2 * DAY_SECONDS
     assert kept.left() == ["node-a"]
-    kept.store.write(partial(ledger.unblock, node="node-a", reason=ledger.DRAINING, cause=str(drain)))
+    kept.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause=str(drain)))
     assert kept.left() == []
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.waker import MOST_WOKEN, Waker, wake
 from rmctl.placement import Spare
@@ -31,7 +32,7 @@ HELD = Allocation("a", "u", Ref("job", "b.primary.other", "default"), "i", "loca
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (1000, 1000)}))
     opened.write(lambda tx: ledger.reserve(tx, HELD))

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.silence import SilenceBaseline, SilenceDetector
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
@@ -50,7 +51,7 @@ class Room(NamedTuple):
 @pytest.fixture
 def room(tmp_path: Path):
     clock = Watched()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     for name in ("node-a", "node-b"):
         store.write(partial(resources.create, ref=Ref("node", name), document={"pool": "local"}))
     store.write(lambda tx: [queue.remove(tx, Ref("node", name)) for name in ("node-a", "node-b")])
@@ -133,7 +134,7 @@ def test_a_clock_that_is_set_back_hides_no_silence(room: Room) -> None:
 @given(st.lists(st.tuples(st.floats(0, 20), st.sampled_from(["look", "a", "b"])), max_size=20))
 def test_every_silence_is_seen_by_the_first_look_at_it(tmp_path_factory, steps: list[tuple[float, str]]) -> None:
     clock = Watched()
-    store = Store.open(tmp_path_factory.mktemp("hearing"), clock)
+    store = Store.open(tmp_path_factory.mktemp("hearing"), clock, WATCHES)
     room = Room(clock, store, SilenceDetector(store, clock, SilenceBaseline(clock, clock.now())))
     heard: dict[str, float] = {}
     told: set[str] = set()

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.one_thread import OneThread, Stepped
 from rmctl.api.http.explain.why import why
 from rmctl.api.http.problems import translate
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import BULK_EVERY, GATHER_SECONDS, IN_A_ROW, Passes
 from rmctl.resources.names import Ref
@@ -78,7 +78,7 @@ def test_the_next_server_finishes_it(server, tmp_path):
     server.close()
     clock = Stepped()
     clock.time = server.clock.time
-    with closing(Store.open(tmp_path, clock)) as store:
+    with closing(Store.open(tmp_path, clock, WATCHES)) as store:
         fleet = Fleet(store)
         fleet.hydrate()
         Passes(store, fleet, clock, {one.kind: one for one in CONTROLLERS}, started_at=clock.time).start()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.reader import SnapshotReader
 from rmctl.resources.kinds.reservation import ReservationStatus
@@ -23,7 +24,7 @@ SPEC = {"pool": "local", "devices": [{"class": "gpu", "count": 1}]}
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
     clock = Clocked()
-    opened = Store.open(tmp_path, clock)
+    opened = Store.open(tmp_path, clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     for name in "cab":
         opened.write(lambda tx, name=name: resources.create(tx, ref(name), SPEC))

@@ -11,6 +11,7 @@ import pytest
 import structlog
 
 from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, Release, Reserve, Room
@@ -87,7 +88,7 @@ class Driver:
 @pytest.fixture
 def world(tmp_path: Path):
     clock = Clocked()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     fleet = Fleet(store)
     fleet.hydrate()
     controller = Scripted()

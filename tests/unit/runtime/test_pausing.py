@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.fleet import Fleet
@@ -55,7 +56,7 @@ class House:
 
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
-        self.store = Store.open(folder, self.clock)
+        self.store = Store.open(folder, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.controllers = {kind: Content(kind) for kind in ("pool", "node", "bundle", "job")}

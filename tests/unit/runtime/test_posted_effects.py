@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.effects import LONGEST_SECONDS, EffectWorkers
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.resources.names import Ref
@@ -53,7 +54,7 @@ class Postal:
 class Post:
     def __init__(self, folder: Path) -> None:
         self.clock, self.driver = Untasked(), Postal()
-        self.store = Store.open(folder, self.clock)
+        self.store = Store.open(folder, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.workers = EffectWorkers(self.store, fleet, self.clock, self.driver, workers=1, started_at=1000.0)

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Release, RequestDrain, Reserve, TagSpare, Unconsumed
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.placement import Spare
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import queue, resources
-from rmctl.store.capacity import ledger
+from rmctl.store.capacity import ledger, machines
 from rmctl.store.errors import InsufficientCapacity
-from rmctl.store.moving import machines
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
@@ -28,7 +28,7 @@ CLAIM = Allocation("u.1.1", "u", Ref("job", "ch.primary.web", "default"), "u.1.1
 @pytest.fixture
 def store(tmp_path) -> Iterator[Store]:
     """With a pool and one spare in it, and an empty queue."""
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     spare = {"warmFor": ["encode"], "reservedFor": ["encode"]}
     store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws", "spare": spare}))

@@ -9,7 +9,9 @@ import pytest
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.kinds.node import NodeStatus, Terminate
 from rmctl.resources.names import Ref
@@ -17,7 +19,6 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.store import effects, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.errors import Conflict, InsufficientCapacity
-from rmctl.store.moving import drains
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.controllers_node import a_claim, facts
@@ -30,7 +31,7 @@ STARTED = NodeStatus(provider_id="eu/i-1")
 
 @pytest.mark.req("F98")
 def test_a_single_use_machine_is_not_terminated_under_a_job_that_came_meanwhile(tmp_path):
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     used = NodeStatus(single_use="ch/primary/encode", provider_id="eu/i-1")
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=used))
@@ -52,7 +53,7 @@ def test_a_single_use_machine_is_not_terminated_under_a_job_that_came_meanwhile(
 
 @pytest.mark.req("F271")
 def test_an_uncordon_wins_against_a_pass_that_is_about_to_terminate_the_machine(tmp_path):
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=STARTED))
     drain = store.write(lambda tx: drains.request(tx, "m1", {})).drain
@@ -69,7 +70,7 @@ def test_an_uncordon_wins_against_a_pass_that_is_about_to_terminate_the_machine(
 
 @pytest.mark.req("F273")
 def test_a_node_whose_machine_is_being_terminated_is_not_opened_again(tmp_path):
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     ending = NodeStatus(provider_id="eu/i-1", terminate=Terminate(issued_at=1_000.0, reason="drained"))
     store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": "aws"}, status=ending))
@@ -86,7 +87,7 @@ def test_a_node_whose_machine_is_being_terminated_is_not_opened_again(tmp_path):
 )
 def test_only_a_forced_drain_whose_time_is_up_terminates_a_machine_under_its_jobs(tmp_path, provider, ends):
     """`ends`: with and without force."""
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     node = store.write(lambda tx: resources.create(tx, NODE, {"pool": POOL.name, "provider": provider}, status=STARTED))
     found = []

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import pytest
 import structlog
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.labels import SCHEDULE_LABEL
@@ -51,7 +52,7 @@ class Kept(NamedTuple):
 @pytest.fixture
 def kept(tmp_path: Path):
     clock = Clocked()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     for ref in (POOL, OTHER):
         store.write(partial(resources.create, ref=ref, document=a_pool()))
     yield Kept(clock, store, Housekeeping(store, clock, Retention(revisions=3)))

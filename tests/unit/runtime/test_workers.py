@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
 from rmctl.store.db.transaction import Tx
@@ -15,7 +16,7 @@ def test_a_pool_whose_last_slot_was_taken_meanwhile_claims_nothing_and_tries_aga
         raise AssertionError(f"asked for {limit} claims")
 
     environment = Threads()
-    store = Store.in_memory(environment)
+    store = Store.in_memory(environment, WATCHES)
     source: ClaimSource[str] = ClaimSource(take, lambda _tx: None, lambda _notes: None)
     pool = WorkerPool(store, environment, "test", source, lambda: None, workers=1, most=0)
     assert store.write(pool.run) == ((), True, None)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.fake_environment import Clocked
@@ -20,7 +21,7 @@ def clock() -> Clocked:
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
 def store(request: pytest.FixtureRequest, tmp_path: Path, clock: Clocked) -> Iterator[Store]:
     if request.param == "sqlite":
-        opened = Store.open(tmp_path / "data", clock)
+        opened = Store.open(tmp_path / "data", clock, WATCHES)
     else:
         opened = postgres.open_store(postgres.emptied(), tmp_path / "data", clock)
     yield opened

@@ -13,10 +13,10 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import nodes, pauses, queue, resources
-from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.capacity import capacity_audit, device_bookings, ledger
 from rmctl.store.db.tables import device_bookings as db_device_bookings
 from rmctl.store.db.tables import node_scalars, pool_rollup, port_claims
-from rmctl.store.maintenance import capacity_audit, queue_repair
+from rmctl.store.maintenance import queue_repair
 from rmctl.store.store import Store
 from tests.support.builders import a_job_spec, a_pool
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.cli.diagnosis import database
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import changes, diagnosis, resources
 from rmctl.store.errors import Refused
@@ -31,7 +32,7 @@ def fill(store: Store) -> None:
 @pytest.fixture
 def rotten(tmp_path: Path) -> Path:
     """A folder whose pool has one other letter; the structure of the file is whole."""
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     fill(store)
     store.close()
     with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
@@ -45,7 +46,7 @@ def test_a_corrupt_row_is_named_without_a_server(rotten: Path) -> None:
 
 
 def test_a_corrupt_row_is_named_while_a_server_runs(rotten: Path) -> None:
-    store = Store.open(rotten, Clocked())
+    store = Store.open(rotten, Clocked(), WATCHES)
     with store.read() as tx:
         facts = diagnosis.content(tx)
     store.close()
@@ -54,7 +55,7 @@ def test_a_corrupt_row_is_named_while_a_server_runs(rotten: Path) -> None:
 
 
 def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     fill(store)
     with store.read() as tx:
         assert diagnosis.content(tx)["rotten"] == []
@@ -79,7 +80,7 @@ def test_a_data_folder_that_cannot_be_created_is_named(tmp_path: Path) -> None:
 
 
 def test_a_database_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    Store.open(tmp_path, Clocked()).close()
+    Store.open(tmp_path, Clocked(), WATCHES).close()
     limited = ["prlimit", f"--fsize={40 * 1024}", sys.executable, "-m", "rmctl", "server", "--data", str(tmp_path)]
     ran = subprocess.run(limited, capture_output=True, text=True, check=False)
     assert ran.returncode == 5
@@ -89,7 +90,7 @@ def test_a_database_that_cannot_be_written_is_named(tmp_path: Path) -> None:
 def test_a_database_without_its_log_is_not_accepted_as_a_backup(tmp_path: Path) -> None:
     """What a killed server wrote last stands in the log alone: restored without it, it would be lost unseen."""
     live, copy = tmp_path / "live", tmp_path / "copy"
-    store = Store.open(live, Clocked())
+    store = Store.open(live, Clocked(), WATCHES)
     fill(store)
     copy.mkdir()
     for suffix in ("", "-wal"):
@@ -104,14 +105,14 @@ def test_a_database_without_its_log_is_not_accepted_as_a_backup(tmp_path: Path) 
 
 def test_restoring_a_backup_twice_never_repeats_a_revision(tmp_path: Path) -> None:
     """Else a watch of the first one would go on in the second, over writes that never happened there."""
-    store = Store.open(tmp_path / "live", Clocked())
+    store = Store.open(tmp_path / "live", Clocked(), WATCHES)
     fill(store)
     backups.make(store.engine, tmp_path / "copy.db")
     store.close()
 
     def heads(now: float) -> tuple[int, int]:
         restore.restore(tmp_path / "copy.db", tmp_path / "live", by="me", now=now, replace=True)
-        restored = Store.open(tmp_path / "live", Clocked(now))
+        restored = Store.open(tmp_path / "live", Clocked(now), WATCHES)
         try:
             with restored.read() as tx:
                 before = changes.head(tx)

@@ -6,10 +6,12 @@ import pytest
 
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.controllers.fleet import drains
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
-from rmctl.store.moving import drains
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
@@ -24,7 +26,7 @@ def clock():
 
 @pytest.fixture
 def store(tmp_path, clock):
-    opened = Store.open(tmp_path, clock)
+    opened = Store.open(tmp_path, clock, WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: resources.create(tx, Ref("node", "m1"), {"pool": POOL.name}))
     yield opened
@@ -85,7 +87,7 @@ def test_a_drain_that_has_ended_is_replaced(store, status):
 def test_reopening_a_node_cancels_its_drain_and_its_interruption(store):
     store.write(lambda tx: drains.request(tx, "m1", {}))
     store.write(lambda tx: resources.create(tx, Ref("interruption", "m1"), {"node": "m1"}))
-    store.write(lambda tx: ledger.block(tx, "m1", ledger.DRAINING, "interruption/m1"))
+    store.write(lambda tx: ledger.block(tx, "m1", DRAINING, "interruption/m1"))
     store.write(lambda tx: drains.reopen(tx, "m1", "ana opened it"))
     assert blocks(store) == []
     with store.read() as tx:

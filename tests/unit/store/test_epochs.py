@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.maintenance import epochs, restore
 from rmctl.store.maintenance.epochs import Epoch
@@ -11,7 +12,7 @@ from rmctl.store.store import Store
 
 
 def epoch_of(data: Path) -> Epoch:
-    store = Store.open(data, Threads())
+    store = Store.open(data, Threads(), WATCHES)
     try:
         with store.read() as tx:
             return epochs.get(tx)

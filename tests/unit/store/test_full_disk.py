@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from sqlalchemy import text
 
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
@@ -36,7 +36,7 @@ def limit(store: Store, pages: int | None) -> None:
 def test_exactly_the_stored_writes_of_a_batch_are_acknowledged(tmp_path: Path, clock: Clocked, seed: int) -> None:
     """Some fit and some do not; whoever shares a transaction with one that does not is written again or told no."""
     random = Random(seed)
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     limit(store, random.randrange(6))
     told: set[str] = set()
     for batch in range(4):
@@ -47,7 +47,7 @@ def test_exactly_the_stored_writes_of_a_batch_are_acknowledged(tmp_path: Path, c
         told |= {name for name, answer in zip(sizes, answers, strict=True) if answer.error is None}
     limit(store, None)
     store.close()
-    again = Store.open(tmp_path, clock)
+    again = Store.open(tmp_path, clock, WATCHES)
     with again.read() as tx:
         stored = set(tx.execute(text("SELECT name FROM meta WHERE name != 'store'")).scalars())
     again.close()
@@ -60,7 +60,7 @@ def _put(tx, name: str, size: int) -> None:
 
 @pytest.mark.req("B113")
 def test_a_manager_survives_a_full_disk_and_reconciles_everything_later(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Threads())
+    store = Store.open(tmp_path, Threads(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     manager = Manager(store, Threads(), {c.kind: c for c in CONTROLLERS}, [])
     looked = threading.Event()
@@ -110,7 +110,7 @@ class Steady(Clocked):
 def test_silence_does_not_count_while_heartbeats_cannot_be_stored(tmp_path: Path) -> None:
     """A node whose heartbeats found no room is not lost the moment there is some."""
     clock = Steady()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     limit(store, 0)
     clock.time = 1300.0
     with pytest.raises(Full):

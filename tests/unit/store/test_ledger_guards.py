@@ -14,6 +14,7 @@ from random import Random
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.placement import Amounts, Request
 from rmctl.placement.context import context_of
@@ -255,6 +256,7 @@ def test_a_cordon_blocks_its_node_in_the_same_transaction(store: Store) -> None:
 DIES = """
 import os, sys
 from pathlib import Path
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store.capacity import ledger
@@ -263,7 +265,7 @@ from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.stores import bypass_writer
 
-store = Store.open(Path(sys.argv[1]), Threads())
+store = Store.open(Path(sys.argv[1]), Threads(), WATCHES)
 store.write(lambda tx: resources.create(tx, POOL, a_pool()))
 store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": POOL.name}))
 
@@ -285,6 +287,6 @@ def test_a_killed_write_leaves_neither_a_cordon_nor_a_block(tmp_path: Path) -> N
     root = Path(__file__).parents[3]
     died = subprocess.run([sys.executable, "-c", DIES, str(tmp_path)], cwd=root, check=False, capture_output=True)
     assert died.returncode == -9, died.stderr
-    with contextlib.closing(Store.open(tmp_path, Clocked())) as again, again.read() as tx:
+    with contextlib.closing(Store.open(tmp_path, Clocked(), WATCHES)) as again, again.read() as tx:
         node = resources.get(tx, Ref("node", "n"))
         assert (node.spec.cordoned, node.spec.taints, ledger.blocks(tx, "n")) == (False, (), ())

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.kinds.bundle.watches import affects_bundle
+from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import (
@@ -25,7 +27,6 @@ from rmctl.resources.kinds.job import (
     TakenFrom,
 )
 from rmctl.resources.kinds.job_references import Place
-from rmctl.store.write_hooks import concerns_owner
 from tests.support.builders import a_job_entry
 from tests.support.controllers_bundle import NOW, BundleStage
 
@@ -103,7 +104,7 @@ def test_a_change_that_does_not_wake_a_bundle_changes_nothing_in_it(field: str, 
     stage.job("ch.primary.web", phase=phase).run()
     job = stage.jobs["ch.primary.web"]
     changed = replace(job, status=job.status.model_copy(update={field: OTHERS[field]}))
-    if not concerns_owner(stage.bundle, job, changed):
+    if not affects_bundle(stage.bundle, job, changed):
         before = stage.decide()
         stage.jobs[job.name] = changed
         assert stage.decide() == before
@@ -121,26 +122,33 @@ def first_start(stage: BundleStage) -> tuple[Bundle, Job, Job]:
 def test_a_first_start_changes_nothing_in_a_bundle_without_a_policy() -> None:
     stage = BundleStage.of()
     bundle, job, started = first_start(stage)
-    assert not concerns_owner(bundle, job, started)
+    assert not affects_bundle(bundle, job, started)
     stage.jobs[job.name] = started
     stage.run()
     assert stage.bundle.status == bundle.status
 
 
 def test_a_first_start_counts_with_a_policy_and_after_a_wait() -> None:
-    assert concerns_owner(*first_start(BundleStage.of(resiliencePolicy={})))
+    assert affects_bundle(*first_start(BundleStage.of(resiliencePolicy={})))
     bundle, job, started = first_start(BundleStage.of())
     waiting = bundle.status.model_copy(update={"jobs": bundle.status.jobs.model_copy(update={"waiting": 1})})
-    assert concerns_owner(replace(bundle, status=waiting), job, started)
+    assert affects_bundle(replace(bundle, status=waiting), job, started)
 
 
 def test_a_first_start_of_a_job_by_the_clock_counts() -> None:
     stage = BundleStage.of(a_job_entry("web", schedule={"cron": "0 3 * * *"}))
-    assert concerns_owner(*first_start(stage))
+    assert affects_bundle(*first_start(stage))
 
 
 def test_an_exit_wakes_its_bundle() -> None:
     stage = BundleStage.of().up()
     job = stage.jobs["ch.primary.web"]
     failed = job.status.model_copy(update={"phase": "backoff"})
-    assert concerns_owner(stage.bundle, job, replace(job, status=failed))
+    assert affects_bundle(stage.bundle, job, replace(job, status=failed))
+
+
+def test_a_bundle_cannot_read_a_field_that_does_not_enqueue_it() -> None:
+    job = summarized(BundleStage.of().up().jobs["ch.primary.web"])
+    assert job.status.phase == "running"
+    with pytest.raises(AttributeError, match="pid"):
+        _ = job.status.pid

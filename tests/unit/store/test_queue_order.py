@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue
 from rmctl.store.db.statements import Statement
@@ -96,7 +97,7 @@ def test_a_claim_from_a_hundred_thousand_ready_keys_is_as_much_work_as_from_a_th
     """Work is counted in steps of SQLite's virtual machine."""
     steps = []
     for count in (SHORT, LONG):
-        store = Store.open(tmp_path / str(count), clock, synchronous="OFF")
+        store = Store.open(tmp_path / str(count), clock, WATCHES, synchronous="OFF")
         store.write(lambda tx, count=count: tx.write(table.insert(), [_row(number) for number in range(count)]))
         steps.append([_steps(store) for _ in range(5)])
         store.close()

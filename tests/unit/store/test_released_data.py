@@ -11,14 +11,15 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.manager import Manager
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store import diagnosis, effects, nodes, queue, resources
 from rmctl.store.auth import api_tokens, secrets
+from rmctl.store.capacity import capacity_audit
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import capacity_audit, integrity
+from rmctl.store.maintenance import integrity
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import generations, texts
 from rmctl.store.store import Store
@@ -39,7 +40,7 @@ class Upgraded:
             tables = [name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
             self.counts = {name: database.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for name in tables}
             self.clock = Clocked(database.execute("SELECT max(at) FROM changes").fetchone()[0])
-        self.store = Store.open(directory, self.clock, synchronous="OFF")
+        self.store = Store.open(directory, self.clock, WATCHES, synchronous="OFF")
         self.store.write(rename_shadowing_kinds)
 
     def reconcile_everything(self) -> None:

@@ -15,6 +15,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, writes
 from rmctl.api.http.services import Caller
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
@@ -81,7 +82,7 @@ def content(store: Store) -> dict[str, list[Any]]:
 @pytest.fixture
 def plain():
     """A store whose applies are not rehearsed."""
-    with closing(Store.in_memory(Clocked())) as other:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as other:
         yield other
 
 

@@ -17,15 +17,16 @@ from pathlib import Path
 import pytest
 from alembic.script import ScriptDirectory
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.store import changes, diagnosis, effects, events, history, queue, resources
 from rmctl.store.auth import secrets
-from rmctl.store.capacity import device_bookings, ledger, placement_log
+from rmctl.store.capacity import capacity_audit, device_bookings, ledger, placement_log
 from rmctl.store.db.schema import Schema
 from rmctl.store.errors import Refused
-from rmctl.store.maintenance import backups, capacity_audit, integrity, restore, upgrade_backup
+from rmctl.store.maintenance import backups, integrity, restore, upgrade_backup
 from rmctl.store.specs import generations, managed_fields
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_spec
@@ -51,13 +52,14 @@ def upgrade() -> None:
 FILL = """
 import os, sys
 from pathlib import Path
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.schema import Schema
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_spec
-store = Store.open(Path(sys.argv[1]), Threads())
+store = Store.open(Path(sys.argv[1]), Threads(), WATCHES)
 for name in ("a", "b", "c"):
     store.write(lambda tx: resources.create(tx, Ref("bundle", name, "default"), a_bundle()))
 os.kill(os.getpid(), 9)
@@ -65,10 +67,11 @@ os.kill(os.getpid(), 9)
 OPEN = """
 import sys
 from pathlib import Path
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.db.schema import Schema
 from rmctl.store.store import Store
-Store.open(Path(sys.argv[1]), Threads(), migrations=Path(sys.argv[2])).close()
+Store.open(Path(sys.argv[1]), Threads(), WATCHES, migrations=Path(sys.argv[2])).close()
 """
 
 
@@ -121,12 +124,12 @@ def test_an_upgrade_killed_in_its_migration_completes_and_the_older_program_then
     verified = backups.verify(copy)
     assert (verified.schema, verified.rows["resources"]) == ("0013", 3)
 
-    Store.open(data, clock, migrations=newer).close()
+    Store.open(data, clock, WATCHES, migrations=newer).close()
     assert schema(data) == "0014"
 
     before = {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")}
     with pytest.raises(Refused) as refused:
-        Store.open(data, clock)
+        Store.open(data, clock, WATCHES)
     assert "schema 0014" in str(refused.value)
     assert "up to 0013" in str(refused.value)
     assert str(max(copies(data))) in str(refused.value)
@@ -144,9 +147,9 @@ def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes
     files = [data / "state.db", data / "state.db-wal"]
     before = [path.read_bytes() for path in files]
     with pytest.raises(Refused, match="schema 0014"):
-        Store.open(data, clock)
+        Store.open(data, clock, WATCHES)
     assert [path.read_bytes() for path in files] == before
-    newer_again = Store.open(data, clock, migrations=newer)
+    newer_again = Store.open(data, clock, WATCHES, migrations=newer)
     assert names(newer_again) == ["a", "b", "c", "d"]
     newer_again.close()
 
@@ -156,14 +159,14 @@ def test_the_backup_of_a_migration_can_be_restored(data: Path, newer: Path, cloc
     run(OPEN, data, newer)
     (copy,) = copies(data)
     shutil.copy(copy, tmp_path / "state.db")
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     assert names(store) == ["a", "b", "c"]
     store.close()
 
 
 def merge_log(data: Path) -> None:
     """A clean stop, after which the folder has no log."""
-    Store.open(data, Clocked()).close()
+    Store.open(data, Clocked(), WATCHES).close()
     assert not (data / "state.db-wal").exists()
 
 
@@ -178,13 +181,13 @@ def test_a_removed_log_is_noticed_and_a_restore_continues_without_it(data: Path,
     lose_log(data)
     for _ in range(2):
         with pytest.raises(Refused, match="it ends at revision 6, but revision 10 was stored") as error:
-            Store.open(data, clock)
+            Store.open(data, clock, WATCHES)
         assert diagnosis.check(data) == ("FAIL", str(error.value))
     words = shlex.split(str(error.value).partition("To continue without them: ")[2])
     assert words == ["rmctl", "restore", str(data / "state.db"), "--replace", "--data", str(data)]
     restore.restore(data / "state.db", data, by="me", now=1.0, replace=True)
     for _ in range(2):
-        store = Store.open(data, clock)
+        store = Store.open(data, clock, WATCHES)
         assert names(store) == ["a", "b", "c"]
         with store.read() as tx:
             assert backups.last(tx) is None
@@ -195,9 +198,9 @@ def test_a_log_that_is_put_back_holds_the_changes(data: Path, clock: Clocked, tm
     log_file = data / "state.db-wal"
     log_file.rename(tmp_path / "kept")
     with pytest.raises(Refused, match="it ends at revision 0, but revision 6 was stored"):
-        Store.open(data, clock)
+        Store.open(data, clock, WATCHES)
     (tmp_path / "kept").rename(log_file)
-    store = Store.open(data, clock)
+    store = Store.open(data, clock, WATCHES)
     assert names(store) == ["a", "b", "c"]
     store.close()
 
@@ -205,7 +208,7 @@ def test_a_log_that_is_put_back_holds_the_changes(data: Path, clock: Clocked, tm
 def test_a_database_that_lost_all_its_changes_repeats_no_revision(data: Path, clock: Clocked) -> None:
     (data / "state.db-wal").unlink()
     restore.restore(data / "state.db", data, by="me", now=1.0, replace=True)
-    store = Store.open(data, clock)
+    store = Store.open(data, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, Ref("bundle", "z", "default"), a_bundle()))
     with store.read() as tx:
         assert changes.head(tx) > restore.REVISION_GAP
@@ -214,13 +217,13 @@ def test_a_database_that_lost_all_its_changes_repeats_no_revision(data: Path, cl
 
 def test_a_restored_job_repeats_no_generation_and_stays_reconciled(data: Path, clock: Clocked) -> None:
     ref = Ref("job", "b.primary.web", "default")
-    store = Store.open(data, clock)
+    store = Store.open(data, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, ref, a_job_spec()))
     ready = JobStatus(run_generation=1, conditions=(condition("Ready", True, "Running"),))
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), ready))
     store.close()
     restore.restore(data / "state.db", data, by="me", now=5000.0, replace=True)
-    store = Store.open(data, clock)
+    store = Store.open(data, clock, WATCHES)
     with store.read() as tx:
         job = resources.get(tx, ref)
         assert integrity.verify(tx) == ()
@@ -239,7 +242,7 @@ def merge_by_hand(data: Path) -> None:
 
 def put_backup(data: Path) -> None:
     """As the page on upgrades describes the way back."""
-    store = Store.open(data, Clocked())
+    store = Store.open(data, Clocked(), WATCHES)
     backups.make(store.engine, data / "copy.db")
     store.write(lambda tx: resources.create(tx, Ref("bundle", "z", "default"), a_bundle()))
     store.close()
@@ -262,7 +265,7 @@ def test_a_database_that_lost_nothing_opens(data: Path, clock: Clocked, treat: C
     treat(data)
     for _ in range(2):
         assert diagnosis.check(data)[0] == "ok"
-        store = Store.open(data, clock)
+        store = Store.open(data, clock, WATCHES)
         assert names(store) == ["a", "b", "c"]
         store.close()
 
@@ -273,11 +276,11 @@ def test_the_program_may_lie_in_a_folder_of_any_name(newer: Path, tmp_path: Path
 
 
 def test_a_restored_file_is_the_newest_backup(data: Path, clock: Clocked, tmp_path: Path) -> None:
-    store = Store.open(data, clock)
+    store = Store.open(data, clock, WATCHES)
     made = backups.make(store.engine, tmp_path / "monday.db")
     store.close()
     restore.restore(tmp_path / "monday.db", data, by="me", now=5.0, replace=True)
-    store = Store.open(data, clock)
+    store = Store.open(data, clock, WATCHES)
     with store.read() as tx:
         found = backups.last(tx)
     store.close()
@@ -295,12 +298,12 @@ def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: Cl
     with pytest.raises(
         Refused, match="cannot migrate the database from schema 0013 to 0014, because its backup failed"
     ):
-        Store.open(data, clock, migrations=newer)
+        Store.open(data, clock, WATCHES, migrations=newer)
     assert schema(data) == "0013"
 
 
 def test_a_new_database_needs_no_backup(tmp_path: Path, clock: Clocked) -> None:
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
     assert not (tmp_path / "backups").exists()
 
 
@@ -348,7 +351,7 @@ def released(folder: Path, version: str) -> Path:
 def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
     """`schema-0003.sql` has a node with two GPUs, a job and two reservations for later."""
     data = released(tmp_path / "data", "0003")
-    with closing(Store.open(data, Clocked())) as store, store.read() as tx:
+    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         claims = ledger.list_allocations(tx)
         assert [(claim.id, claim.holder, claim.inside) for claim in claims] == [
             ("j1", None, None),
@@ -365,7 +368,7 @@ def test_claims_of_an_older_release_survive_the_upgrade(tmp_path: Path) -> None:
 def test_a_store_of_a_released_server_is_complete(tmp_path: Path) -> None:
     """`schema-0005.sql` is written by `make_store.sh`, which says what happened in that fleet."""
     data = released(tmp_path / "data", "0005")
-    with closing(Store.open(data, Clocked())) as store, store.read() as tx:
+    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         found = {str(resource.ref) for kind in resources.stored_kinds(tx) for resource in resources.list_all(tx, kind)}
         assert found == {
             "bundle/held",
@@ -412,7 +415,7 @@ def test_a_store_of_a_released_server_is_complete(tmp_path: Path) -> None:
 def test_a_move_in_the_middle_survives_the_upgrade(tmp_path: Path) -> None:
     """`schema-0007.sql` is written by `make_store.sh` too: after a drain of `shelf`, `web` moves there."""
     data = released(tmp_path / "data", "0007")
-    with closing(Store.open(data, Clocked())) as store, store.read() as tx:
+    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         assert integrity.verify(tx) == ()
         (move,) = resources.list_all(tx, "migration")
         assert (move.spec.job, move.spec.target_node_id) == ("hello/primary/web", "shelf")
@@ -431,7 +434,7 @@ def test_a_move_in_the_middle_survives_the_upgrade(tmp_path: Path) -> None:
 
 def test_a_spec_that_an_older_release_stored_can_be_restored(tmp_path: Path) -> None:
     data = released(tmp_path / "data", "0007")
-    with closing(Store.open(data, Clocked())) as store:
+    with closing(Store.open(data, Clocked(), WATCHES)) as store:
         hello = Ref("bundle", "hello", "default")
         with store.read() as tx:
             before = resources.get(tx, hello)
@@ -447,7 +450,7 @@ def test_a_spec_that_an_older_release_stored_can_be_restored(tmp_path: Path) -> 
 def test_earlier_specs_of_a_released_store_are_kept(tmp_path: Path) -> None:
     """`schema-0009.sql` comes from the same script: `hello` was labelled, and its job `web` restarted."""
     data = released(tmp_path / "data", "0009")
-    with closing(Store.open(data, Clocked())) as store, store.read() as tx:
+    with closing(Store.open(data, Clocked(), WATCHES)) as store, store.read() as tx:
         assert integrity.verify(tx) == ()
         (schedule,) = resources.list_all(tx, "schedule")
         assert [one.number for one in generations.of(tx, schedule.uid)] == [1]

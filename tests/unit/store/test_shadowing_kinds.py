@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import select
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store import effects, events, resources
@@ -34,7 +35,9 @@ def _no_kinds_left() -> Iterator[None]:
 @pytest.fixture
 def old(tmp_path: Path) -> Iterator[Store]:
     """The first release stored `alert/one`, `migration/one` and `spare-pool/one`, and deleted two more."""
-    with closing(Store.open(unpack("custom-kinds-0005", tmp_path / "data"), Clocked(), synchronous="OFF")) as store:
+    with closing(
+        Store.open(unpack("custom-kinds-0005", tmp_path / "data"), Clocked(), WATCHES, synchronous="OFF")
+    ) as store:
         yield store
 
 
@@ -71,7 +74,7 @@ def test_built_in_resources_that_the_second_release_stored_beside_them_stay(old:
 
 @pytest.mark.parametrize(("known", "stored"), [(BUILT_IN - {"alert"}, "custom-alert/ops"), (BUILT_IN, "alert/ops")])
 def test_the_recorded_kinds_decide_even_if_a_spec_fits_both(known: frozenset[str], stored: str) -> None:
-    with closing(Store.in_memory(Clocked())) as store:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as store:
         with bypass_writer(store) as tx:
             meta.put(tx, KNOWN_KINDS, sorted(known))
             resources.create(tx, Ref("alert", "ops", "default"), ALERT)

@@ -10,6 +10,7 @@ import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.store import resources
 from rmctl.store.db.engine import file_system, library_warning, network_file_system, open_engine, open_workflow_file
 from rmctl.store.db.schema import prepare
@@ -25,26 +26,26 @@ def test_a_second_server_is_refused_with_the_pid_of_the_first(store: Store, cloc
     import os
 
     with pytest.raises(Refused, match=rf"another server \(pid {os.getpid()}\) owns "):
-        Store.open(store.folder, clock)
+        Store.open(store.folder, clock, WATCHES)
 
 
 @pytest.mark.req("CV1")
 def test_a_second_server_is_refused_even_without_the_lock_file(store: Store, clock: Clocked) -> None:
     (store.folder / "lock").unlink()
     with pytest.raises(Refused, match=r"another server \(pid unknown\) owns "):
-        Store.open(store.folder, clock)
+        Store.open(store.folder, clock, WATCHES)
 
 
 @pytest.mark.req("CR9")
 def test_closing_unlocks_the_folder_and_may_be_repeated(tmp_path: Path, clock: Clocked) -> None:
-    first = Store.open(tmp_path, clock)
+    first = Store.open(tmp_path, clock, WATCHES)
     first.close()
     first.close()
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
 
 
 def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: Clocked) -> None:
-    with_store = Store.open(tmp_path, clock)
+    with_store = Store.open(tmp_path, clock, WATCHES)
     modes = {path.name: path.stat().st_mode & 0o777 for path in tmp_path.glob("state.db*")}
     with_store.close()
     assert modes == {"state.db": 0o600, "state.db-wal": 0o600, "state.db-shm": 0o600}
@@ -54,7 +55,7 @@ def test_only_the_owner_may_read_the_database(tmp_path: Path, clock: Clocked) ->
 def test_a_data_folder_may_have_any_name(tmp_path: Path, clock: Clocked, name: str) -> None:
     folder = tmp_path / name
     for _ in range(2):
-        store = Store.open(folder, clock)
+        store = Store.open(folder, clock, WATCHES)
         assert (folder / "state.db").stat().st_mode & 0o777 == 0o600
         store.close()
     with closing(open_workflow_file(folder / "workflows.db").connect()):
@@ -63,21 +64,21 @@ def test_a_data_folder_may_have_any_name(tmp_path: Path, clock: Clocked, name: s
 
 
 def test_opening_removes_the_permissions_of_others(tmp_path: Path, clock: Clocked) -> None:
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
     (tmp_path / "state.db").chmod(0o644)
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
     assert (tmp_path / "state.db").stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.req("B114")
 def test_a_newer_schema_is_refused_and_not_changed(tmp_path: Path, clock: Clocked) -> None:
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
     raw = sqlite3.connect(tmp_path / "state.db")
     raw.execute("UPDATE alembic_version SET version_num = '9999'")
     raw.commit()
     raw.close()
     with pytest.raises(Refused, match="schema 9999"):
-        Store.open(tmp_path, clock)
+        Store.open(tmp_path, clock, WATCHES)
     raw = sqlite3.connect(tmp_path / "state.db")
     assert raw.execute("SELECT version_num FROM alembic_version").fetchone() == ("9999",)
     raw.close()
@@ -87,44 +88,44 @@ def test_a_newer_schema_is_refused_and_not_changed(tmp_path: Path, clock: Clocke
 def test_a_file_that_is_not_a_database_is_refused(tmp_path: Path, clock: Clocked) -> None:
     (tmp_path / "state.db").write_text("this is a text file, and not a short one at all, but no database\n" * 100)
     with pytest.raises(Refused, match="cannot be read"):
-        Store.open(tmp_path, clock)
+        Store.open(tmp_path, clock, WATCHES)
 
 
 @pytest.mark.req("B114")
 def test_a_truncated_database_is_refused(tmp_path: Path, clock: Clocked) -> None:
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
     path = tmp_path / "state.db"
     path.write_bytes(path.read_bytes()[:-4096])
     with pytest.raises(Refused, match=r"(is damaged|cannot be read)"):
-        Store.open(tmp_path, clock)
+        Store.open(tmp_path, clock, WATCHES)
 
 
 @pytest.mark.req("B114")
 @pytest.mark.parametrize("lose", [lambda path: path.write_bytes(b""), Path.unlink], ids=["emptied", "removed"])
 def test_a_lost_database_is_not_replaced_by_a_new_one(tmp_path: Path, clock: Clocked, lose) -> None:
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
     lose(tmp_path / "state.db")
     with pytest.raises(Refused, match="is empty, though this folder holds store 0000"):
-        Store.open(tmp_path, clock)
+        Store.open(tmp_path, clock, WATCHES)
     (tmp_path / "lock").unlink()
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
 
 
 @pytest.mark.req("B114")
 def test_an_empty_file_of_an_interrupted_first_start_becomes_a_new_store(tmp_path: Path, clock: Clocked) -> None:
     (tmp_path / "state.db").touch()
-    Store.open(tmp_path, clock).close()
+    Store.open(tmp_path, clock, WATCHES).close()
 
 
 @pytest.mark.req("B114")
 def test_a_flipped_bit_in_a_spec_is_found_by_its_checksum(tmp_path: Path, clock: Clocked) -> None:
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.close()
     path = tmp_path / "state.db"
     content = path.read_bytes()
     path.write_bytes(content.replace(b"local-servers", b"local-serverr"))
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     with store.read() as tx, pytest.raises(Corrupt, match="pool/local: stored row does not match its checksum"):
         resources.find(tx, POOL)
     store.close()

@@ -10,6 +10,7 @@ import pytest
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.store.auth import api_tokens
 from rmctl.store.store import Store
@@ -42,7 +43,7 @@ def valid(store: Store) -> list[str]:
 @pytest.mark.parametrize("database", ["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
 def test_old_credentials_keep_working_until_their_token_is_replaced(database: str, tmp_path: Path) -> None:
     if database == "sqlite":
-        store = Store.open(tmp_path, Threads())
+        store = Store.open(tmp_path, Threads(), WATCHES)
     else:
         store = postgres.open_store(postgres.url_of(tmp_path), tmp_path, Threads())
     try:

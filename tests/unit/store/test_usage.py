@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from sqlalchemy import insert
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -58,7 +59,7 @@ class Books:
 @pytest.fixture
 def books(tmp_path) -> Iterator[Books]:
     clock = Clocked(MIDNIGHT)
-    with closing(Store.open(tmp_path, clock, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, clock, WATCHES, synchronous="OFF")) as store:
         yield Books(store, clock)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
@@ -22,7 +23,7 @@ OTHER = Ref("pool", "other")
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    made = Store.open(tmp_path, Clocked())
+    made = Store.open(tmp_path, Clocked(), WATCHES)
     yield made
     made.close()
 

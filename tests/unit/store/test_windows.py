@@ -10,10 +10,9 @@ from rmctl.resources.devices import Booking, Device
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store import changes, resources
-from rmctl.store.capacity import device_bookings, ledger, placement_log, windows
+from rmctl.store.capacity import capacity_audit, device_bookings, ledger, placement_log, windows
 from rmctl.store.db.tables import TIMED
 from rmctl.store.errors import InsufficientCapacity
-from rmctl.store.maintenance import capacity_audit
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked

@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 
 from benchmarks.cycle import OneEffect
 from benchmarks.one_thread import Stepped
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.kinds.pool import PoolStatus
@@ -125,7 +126,7 @@ def content(store):
 @pytest.mark.parametrize("seed", range(8))
 def test_a_random_transaction_reads_and_stores_the_same_as_without_memory(store, seed):
     expected, runs = [], []
-    with closing(Store.in_memory(Clocked())) as plain:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as plain:
         with bypass_writer(plain) as tx:
             history(tx, seed, expected)
         store.write(partial(history, seed=seed, runs=runs))
@@ -226,7 +227,7 @@ def test_each_prepared_query_knows_all_tables_that_sqlite_reads_for_it():
             read.add(table)
         return sqlite3.SQLITE_OK
 
-    with closing(Store.in_memory(Clocked())) as store:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as store:
         driver = store.writer._connection.driver
         for query in queries:
             compiled = query.element.compile(dialect=store.engine.dialect)

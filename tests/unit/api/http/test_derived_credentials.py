@@ -8,6 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.store.auth import api_tokens, node_credentials
 from rmctl.store.queue import hashed
 from rmctl.store.store import Store
@@ -72,7 +73,7 @@ def test_a_derived_credential_reports_the_expiry_of_its_parent(served, browser):
 
 
 def test_a_link_ends_when_its_token_expires():
-    store = Store.in_memory(Clocked())
+    store = Store.in_memory(Clocked(), WATCHES)
     try:
         store.write(lambda tx: api_tokens.issue(tx, "token", "user", "ana", "admin", ttl=60))
         store.write(lambda tx: api_tokens.issue(tx, "link", "page", "ana", "admin", ttl=WEEK, parent=hashed("token")))

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.metrics import COUNTERS, Counters, counter_names
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.job import Restarts
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -46,7 +47,7 @@ def test_notes_are_counted_once_each(note, names):
 
 
 def test_restarts_are_counted_by_their_cause(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     counters = Counters(store)
 
     def write(tx: Any) -> None:

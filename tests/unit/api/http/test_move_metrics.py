@@ -7,6 +7,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, generate_latest
 
 from rmctl.api.http.move_metrics import MoveMetrics
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
@@ -37,7 +38,7 @@ def end(store: Store, name: str, outcome: str, seconds: float) -> None:
 
 
 def test_each_finished_move_is_counted_once(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     registry = CollectorRegistry()
     MoveMetrics(store, registry)
     end(store, "one", "done", 1.5)
@@ -54,7 +55,7 @@ def test_each_finished_move_is_counted_once(tmp_path: Path) -> None:
 
 
 def test_moves_and_drains_that_are_not_over_are_counted(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
 
     def write(tx) -> None:
         for name, spec, status in (

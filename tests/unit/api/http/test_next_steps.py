@@ -8,6 +8,7 @@ import pytest
 from rmctl.api.http.explain import next_steps
 from rmctl.api.http.explain.why import why
 from rmctl.controllers.planning.preview import Explanation
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -28,7 +29,7 @@ ELASTIC = {"name": "cloud", "kind": "aws", "scaleOut": "elastic"}
 def test_only_another_machine_enlarges_a_pool_of_registered_ones(
     tmp_path: Path, pool: dict[str, Any], step: str
 ) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
     store.write(lambda tx: resources.create(tx, POOL, pool))
     store.write(lambda tx: resources.create(tx, Ref("node", "n"), {"pool": "local"}))
@@ -41,7 +42,7 @@ def test_only_another_machine_enlarges_a_pool_of_registered_ones(
 
 
 def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
     help_ = Explanation("no node fits", (("n", "refused the start"),), ("another node: rmctl node join NAME",), "join")
     store.write(lambda tx: resources.create(tx, ref, a_job_spec()))
@@ -57,7 +58,7 @@ def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_
 
 
 def test_a_node_lists_its_reservations_apart_from_its_jobs(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     node = Ref("node", "n")
     owners = (Ref("job", "b.primary.web", "default"), Ref("reservation", "night"))
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))

@@ -11,6 +11,7 @@ from rmctl.api.http import summary
 from rmctl.api.http.explain import why
 from rmctl.cli.client import waiting
 from rmctl.cli.views import wire
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.wire import to_wire
@@ -24,7 +25,7 @@ from tests.support.fake_environment import Clocked
 @pytest.fixture
 def changed(tmp_path: Path):
     """A pool that was ready, in the store, the moment after its spec was changed."""
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
 
     def write(tx) -> Any:
         made = resources.create(tx, POOL, a_pool())

@@ -11,6 +11,7 @@ from rmctl import Spec, Status
 from rmctl.api.http.pages.index import Index
 from rmctl.api.http.pages.lists import listed, wanted
 from rmctl.api.http.pages.parts.columns import MOST_COLUMNS, find_columns
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kind import Shape, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME, define
@@ -38,7 +39,7 @@ def test_named_fields_are_columns_of_the_list(tmp_path):
     kind = define("deployment")
     columns = find_columns(shape, kind, "default")
     assert [column.title for column in columns] == ["Branch", "Version", "Steps"]
-    with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
         spec = {"targetBranch": "<b>next</b>"}
         store.write(lambda tx: resources.create(tx, Ref("deployment", "one", "default"), spec))
         with store.read() as tx:

@@ -18,6 +18,7 @@ from rmctl.api.http.pages.lists import Listed, listed, wanted
 from rmctl.api.http.pages.overview import overview
 from rmctl.api.http.pages.parts.causes import causes, headline, plural
 from rmctl.api.http.problems import Problem
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
@@ -33,7 +34,7 @@ JOB = BY_NAME["job"]
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory) -> Iterator[Any]:
-    with closing(Store.open(tmp_path_factory.mktemp("pages"), Clocked(), synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path_factory.mktemp("pages"), Clocked(), WATCHES, synchronous="OFF")) as store:
         fill(store.write, JOBS, NODES)
         yield SimpleNamespace(store=store, index=Index())
 
@@ -179,7 +180,7 @@ class Read(list[Any]):
 
 
 def test_the_index_follows_the_store(tmp_path):
-    with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
         index, ref = Index(), Ref("pool", "p")
 
         def seen() -> dict[str, str]:
@@ -204,7 +205,7 @@ def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
         else:
             resources.request_deletion(tx, found)
 
-    with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
         index, random = Index(), Random(1)
         for _ in range(60):
             for _ in range(random.randint(1, 3)):
@@ -215,7 +216,7 @@ def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
 
 
 def test_a_damaged_row_is_named_and_not_listed(tmp_path):
-    with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "p"), a_pool()))
         with sqlite3.connect(tmp_path / "state.db") as raw:
             raw.execute("UPDATE resources SET spec = '{}'")

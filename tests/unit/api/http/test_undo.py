@@ -19,6 +19,7 @@ from rmctl.api.http.resources.field_ownership import LAST_APPLIED
 from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
 from rmctl.controllers.admission import NODE_SERVICES
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
@@ -116,7 +117,7 @@ def clock() -> Clocked:
 @pytest.fixture
 def fleet(tmp_path: Path, clock: Clocked) -> Iterator[Store]:
     """A store with a pool and a secret."""
-    with closing(Store.open(tmp_path, clock)) as store:
+    with closing(Store.open(tmp_path, clock, WATCHES)) as store:
         store.write(lambda tx: resources.create(tx, Ref("pool", "local"), a_pool()))
         store.write(lambda tx: secrets.put(tx, "default", "s", "k", "digest"))
         store.write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))

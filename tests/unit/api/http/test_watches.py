@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import Listing
 from rmctl.api.http.resources import watches
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -31,7 +32,7 @@ FIELDS = st.sampled_from(["", "metadata.name=a"])
 @pytest.fixture(scope="module")
 def store():
     """One for all examples; each has a project of its own."""
-    opened = Store.in_memory(Threads())
+    opened = Store.in_memory(Threads(), WATCHES)
     yield opened
     opened.close()
 

@@ -11,6 +11,7 @@ from rmctl.api.http.explain.why import Section, why
 from rmctl.api.http.pages.detail import detail
 from rmctl.api.http.pages.index import Index
 from rmctl.controllers.machine_requests import MachineRequest, launch_effect
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import MachineStatus
 from rmctl.resources.kinds.pool import BackOff, TierStatus
@@ -36,7 +37,7 @@ REQUEST = MachineRequest(node="spot-1", pool="local", tier="spot", region="eu-1"
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
 
     def fill(tx) -> None:
         resources.create(tx, POOL, a_pool(tiers=[TIER]))

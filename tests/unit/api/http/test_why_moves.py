@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.explain.why import Reasons, why
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.drain import DrainedJob
 from rmctl.resources.kinds.migration import PhaseTimes
@@ -28,7 +29,7 @@ class Moved:
 
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
-        self.store = Store.open(folder, self.clock)
+        self.store = Store.open(folder, self.clock, WATCHES)
         self.put(JOB, a_job_spec(), condition("Ready", True, "Running", "runs on node-a"), node="node-a")
 
     def put(self, ref: Ref, spec: dict[str, Any], ready: Any, **status: Any) -> None:

@@ -8,6 +8,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -75,7 +76,13 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
         resources.replace_status(tx, notice, notice.status.model_copy(update={"outcome": "withdrawn"}))
         queue.enqueue(tx, notice.ref)
     for row in ledger.block_rows(tx, node):
-        if row.reason == ledger.DRAINING:
-            ledger.unblock(tx, node, ledger.DRAINING, row.cause)
+        if row.reason == DRAINING:
+            ledger.unblock(tx, node, DRAINING, row.cause)
     if resources.contains(tx, Ref("drain", node)):
         queue.enqueue(tx, Ref("drain", node))
+
+
+def sync_block(tx: Tx, drain: Drain) -> None:
+    """The node stops taking jobs in the transaction that creates its drain, not at the first reconcile."""
+    change = ledger.block if drain.spec.cancel is None else ledger.unblock
+    change(tx, drain.spec.node, DRAINING, str(drain.ref))

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.records.allocation import DRAINING
+from rmctl.store.capacity import ledger
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.interruption import Interruption, InterruptionSpec
 from rmctl.resources.names import Ref
@@ -53,3 +57,17 @@ def _is_same(known: InterruptionSpec, notice: InterruptionSpec) -> bool:
 
 def _is_weaker(notice: InterruptionSpec, known: InterruptionSpec) -> bool:
     return notice.kind == "rebalance" and known.kind == "spot-interruption"
+
+
+def sync_block(tx: Tx, interruption: Interruption) -> None:
+    """The node stops taking jobs in the transaction that stores the notice, not at the first reconcile."""
+    change = ledger.block if interruption.in_force else ledger.unblock
+    change(tx, interruption.name, DRAINING, str(interruption.ref))
+
+
+def remove_block(tx: Tx, interruption: Interruption) -> None:
+    ledger.unblock(tx, interruption.name, DRAINING, str(interruption.ref))
+
+
+def of_node(_tx: Tx, node: Node) -> list[Ref]:
+    return [Ref("interruption", node.name)] if INTERRUPTION_LABEL in node.labels else []

@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from sqlalchemy import select
-
 from rmctl.resources.names import Ref, shown
-from rmctl.store import nodes, pauses, resource_rows, resources
+from rmctl.store import effects, nodes, pauses, resource_rows, resources
+from rmctl.store.capacity.capacity_audit import Finding
 from rmctl.store.db import meta
-from rmctl.store.db.tables import effects
 from rmctl.store.db.transaction import Tx
-from rmctl.store.effects import OPEN
 from rmctl.store.maintenance import epochs
-from rmctl.store.maintenance.capacity_audit import Finding
 
-RESTORED = "restored"
 LEFTOVERS = "restoreLeftovers/"
 """With a node's name: the jobs that have data there and that the restored database lacks."""
 WAITING_PHASES = ("pending", "backoff", "starting")
@@ -23,7 +18,7 @@ WAITING_PHASES = ("pending", "backoff", "starting")
 
 def audit(tx: Tx) -> tuple[Finding, ...]:
     """Findings of the kinds `start` and `remove`. There are none except between a restore and its resume."""
-    since = _find_restore_time(tx)
+    since = pauses.find_restore_time(tx)
     if since is None:
         return ()
     epoch = epochs.get(tx).number
@@ -33,25 +28,17 @@ def audit(tx: Tx) -> tuple[Finding, ...]:
 
 def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
     """Store project and name of the unknown jobs in a node's Hello, so that every server can list them."""
-    if jobs and _find_restore_time(tx) is not None:
+    if jobs and pauses.find_restore_time(tx) is not None:
         meta.put(tx, LEFTOVERS + node, sorted(map(list, set(jobs))))
     else:
         meta.remove(tx, LEFTOVERS + node)
-
-
-def _find_restore_time(tx: Tx) -> float | None:
-    """None unless the server is still paused by a restore."""
-    hold = pauses.find_hold(tx)
-    restored = None if hold is None else meta.find(tx, RESTORED)
-    return hold.since if hold is not None and restored is not None and hold.since == restored["at"] else None
 
 
 def _starts(tx: Tx, since: float, unheard: Collection[str]) -> Iterator[Finding]:
     instances = nodes.list_instances(tx)
     running = {instance.uid: instance.node for instance in instances if instance.alive}
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
-    starts = select(effects.c.uid, effects.c.target).where(OPEN, effects.c.kind == "StartJob")
-    targets = {row.uid: row.target for row in tx.execute(starts)}
+    targets = effects.list_open_targets(tx, "StartJob")
     for job in resources.list_all(tx, "job"):
         waiting = job.uid in targets or (job.spec.active and job.status.phase in WAITING_PHASES)
         # The start of a completed job may still be open.

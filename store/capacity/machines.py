@@ -54,6 +54,8 @@ _put_sold_out = prepared(
     )
 )
 _past = prepared(delete(sold_out).where(sold_out.c.until <= bindparam("now")))
+_forget = prepared(delete(machines).where(machines.c.node == bindparam("n")))
+_forget_sold_out = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
 
 
 def order(tx: Tx, machine: NewMachine) -> None:
@@ -95,6 +97,10 @@ def _create(tx: Tx, machine: NewMachine, uid: str | None = None) -> Resource[Any
     return made
 
 
+def forget(tx: Tx, node: str) -> None:
+    tx.write(_forget, {"n": node})
+
+
 def spent(tx: Tx, pool: str) -> float:
     """The price per hour of all machines of a pool, as far as it is known."""
     return float(tx.execute(_spent, {"pool": pool}).scalar_one())
@@ -114,6 +120,10 @@ def avoid(tx: Tx, place: SoldOut) -> None:
     """Remember for some time that a place has no machine of this type."""
     tx.write(_past, {"now": tx.now})
     tx.write(_put_sold_out, place.__dict__)
+
+
+def forget_sold_out(tx: Tx, pool: str) -> None:
+    tx.write(_forget_sold_out, {"p": pool})
 
 
 def sold_out_places(tx: Tx, pool: str) -> tuple[SoldOut, ...]:

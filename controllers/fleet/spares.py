@@ -44,3 +44,7 @@ def _find(tx: Tx, node: str) -> Node | None:
     """The node, if it is or was a spare."""
     found = resources.find(tx, Ref("node", node))
     return found if isinstance(found, Node) and found.spec.spare is not None else None
+
+
+def spare_pool_of(_tx: Tx, node: Node) -> list[Ref]:
+    return [] if node.spec.spare is None else [Ref("spare-pool", node.spec.pool)]

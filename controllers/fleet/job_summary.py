@@ -1,0 +1,61 @@
+"""The part of a job's status that its bundle or node service can see.
+
+The owner is enqueued when the summary changes, and reads its jobs through that same summary. Reading any other field
+raises AttributeError, so a forgotten field cannot silently leave the owner's status stale.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from rmctl.resources.conditions import Condition
+from rmctl.resources.kinds.job import Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
+from rmctl.store.resource_rows import changed
+
+
+class JobSummary(NamedTuple):
+    plans: bool
+    """Only whether the job has been planned: the count rises with every attempt to place a pending job."""
+    phase: str
+    observed_generation: int
+    history_generation: int
+    run_fingerprint: str
+    image_digest: str | None
+    node: str | None
+    zone: str | None
+    address: str | None
+    ports: tuple[str, ...]
+    peers: dict[str, str]
+    ready_at: float | None
+    kept: bool
+    ever_ran: bool
+    owes_restart: bool
+    consecutive_failures: int
+    terminal: str | None
+    restarts: Restarts
+    last_exit: LastExit | None
+    deferred: Deferral | None
+    disruption: Permit | None
+    schedule: Clock | None
+    conditions: tuple[Condition, ...]
+
+    @property
+    def verdict(self) -> Verdict | None:
+        return None if self.terminal is None else Verdict.decode(self.terminal)
+
+
+_copied_fields = attrgetter(*JobSummary._fields[1:])
+
+
+def summarized(job: Job) -> Job:
+    """The job with its summary in place of its status."""
+    return changed(job, status=_summary(job.status))
+
+
+def summary_changed(_owner: Any, before: Job, after: Job) -> bool:
+    return _summary(before.status) != _summary(after.status)
+
+
+def _summary(status: JobStatus) -> JobSummary:
+    return JobSummary(status.plans > 0, *_copied_fields(status))

@@ -1,0 +1,81 @@
+"""Housekeeping chores for the fleet's kinds: finished moves, expired bundles and the effects of old cron runs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from rmctl.resources.kinds.drain import Drain
+from rmctl.controllers.runtime.housekeeping import AT_ONCE
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.labels import SCHEDULE_LABEL
+from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.resource import Resource
+from rmctl.store import listing, resources
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
+from rmctl.store.maintenance import retention
+
+MOVE_RETENTION_SECONDS = 86_400.0
+MAX_FINISHED_MIGRATIONS_PER_JOB = 5
+CRON_RUN_RETENTION_SECONDS = 3600.0
+
+
+def delete_expired(tx: Tx) -> list[Callable[[Tx], None]]:
+    tx.corrupt_rows = {}
+    before = tx.now - MOVE_RETENTION_SECONDS
+    expired = (*_migrations(tx, before), *_drains_and_interruptions(tx, before), *_bundles(tx))
+    return [partial(_delete, ref=ref) for ref in expired[:AT_ONCE]]
+
+
+def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
+    """A job that runs every minute would gather 40,000 effects per month, and each of its reconciles reads them."""
+    keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, tx.now - CRON_RUN_RETENTION_SECONDS)
+    return [partial(retention.drop_effects, keys=keys[at : at + AT_ONCE]) for at in range(0, len(keys), AT_ONCE)]
+
+
+CHORES = (delete_expired, drop_cron_runs)
+
+
+def _migrations(tx: Tx, before: float) -> Iterator[Ref]:
+    finished = listing.list_fields(tx, "migration", "status.outcome", "spec.job", "status.phases[#-1].startedAt")
+    seen: Counter[tuple[str, str]] = Counter()
+    for project, name, _outcome, job, ended_at in finished:
+        seen[project, job] += 1
+        if seen[project, job] > MAX_FINISHED_MIGRATIONS_PER_JOB or (ended_at and ended_at < rfc3339(before)):
+            yield Ref("migration", name, project)
+
+
+def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
+    """A drain is retained for as long as it keeps its node unschedulable."""
+    for drain in resources.list_all(tx, "drain"):
+        closed = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
+        runs = isinstance(drain, Drain) and drain.runs
+        if not (closed or runs) and _ended_at(drain) < before:
+            yield drain.ref
+    for notice in resources.list_all(tx, "interruption"):
+        if notice.status.outcome is not None and _ended_at(notice) < before:
+            yield notice.ref
+
+
+def _bundles(tx: Tx) -> Iterator[Ref]:
+    for project, name, delete_at in listing.list_fields(tx, "bundle", "status.deleteAt"):
+        if delete_at <= rfc3339(tx.now):
+            yield Ref("bundle", name, project)
+
+
+def _ended_at(resource: Resource[Any, Any]) -> float:
+    transitions = (condition.last_transition_time for condition in resource.status.conditions)
+    return max(transitions, default=resource.created_at)
+
+
+def _delete(tx: Tx, ref: Ref) -> None:
+    with suppress(Corrupt):
+        resource = resources.find(tx, ref)
+        if resource is not None and not resource.deleting:
+            resources.request_deletion(tx, resource)

@@ -1,0 +1,63 @@
+"""Which changes of jobs and templates enqueue a bundle."""
+
+from __future__ import annotations
+
+from rmctl.controllers.disruption import is_serving
+from rmctl.controllers.fleet.job_summary import summary_changed
+from rmctl.controllers.runtime.watches import Owns, Watches, referring
+from rmctl.resources import conditions
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.labels import USES_OTHERS, uses_label
+from rmctl.resources.names import Ref, bundle_of, job_key
+from rmctl.store import listing, resources
+from rmctl.store.db.transaction import Tx
+
+
+def affects_bundle(bundle: Bundle, before: Job, after: Job) -> bool:
+    """Skips one reconcile per job in the common case: a first start that the bundle's status already anticipates."""
+    return summary_changed(bundle, before, after) and not (_is_first_start(before, after) and _awaits_starts(bundle))
+
+
+def _is_first_start(before: Job, after: Job) -> bool:
+    status = after.status
+    if before.status.observed_generation or status.phase != "starting" or status.plans or after.spec.by_clock:
+        return False
+    ready = conditions.find(status.conditions, "Ready")
+    return ready is not None and ready.reason == "Starting"
+
+
+def _awaits_starts(bundle: Bundle) -> bool:
+    """With a resilience policy, a `count` or references to addresses, the status depends on the jobs' nodes too."""
+    return (
+        bundle.spec.resilience_policy is None
+        and not (bundle.status.members or bundle.status.uses)
+        and not bundle.status.jobs.waiting
+        and conditions.find(bundle.status.conditions, "Available") is not None
+    )
+
+
+def endpoint_changed(before: Job, after: Job) -> bool:
+    """Whether the job has another address, or may have entered or left a ready list."""
+    return _endpoint(before) != _endpoint(after)
+
+
+def _endpoint(job: Job) -> tuple[object, ...]:
+    status = job.status
+    return status.phase in ("pending", "backoff"), status.node, status.address, is_serving(job) and status.ports
+
+
+def _bundles_using_address(tx: Tx, job: Job) -> list[Ref]:
+    key = job_key(job.name)
+    if key is None or not resources.labelled(tx, "job", USES_OTHERS, "true"):  # cached, and usually empty
+        return []
+    users = listing.list_refs(tx, "job", (uses_label(key.bundle), "true"))
+    return sorted({bundle_of(user) for user in users if user.project == job.project})
+
+
+BUNDLE_WATCHES = (
+    Owns(Job, when=affects_bundle),
+    Watches(Job, _bundles_using_address, on=("status",), when=endpoint_changed),
+    Watches(Template, referring("bundle"), on=("spec", "removal")),
+)

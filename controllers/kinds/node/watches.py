@@ -1,0 +1,52 @@
+"""What enqueues a node, and what its writes do to the ledger and to its other rows."""
+
+from __future__ import annotations
+
+from rmctl.controllers.runtime.watches import Hooks, Watches, referring
+from rmctl.placement.filters import DEDICATED
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import SERVICES_FINALIZER
+from rmctl.resources.kinds.template import Template
+from rmctl.resources.names import Ref
+from rmctl.store import nodes, queue
+from rmctl.store.auth import node_credentials
+from rmctl.store.capacity import ledger, machines
+from rmctl.store.db.transaction import Tx
+
+
+def _sync_blocks(tx: Tx, node: Node) -> None:
+    """A cordon or taint takes effect in the transaction that writes it."""
+    change = ledger.block if node.spec.cordoned else ledger.unblock
+    change(tx, node.name, "cordoned", "spec")
+    dedicated = {DEDICATED + taint.value for taint in node.spec.taints}
+    blocked = {row.reason for row in ledger.block_rows(tx, node.name) if not row.cause}
+    for reason in sorted(dedicated - blocked):
+        ledger.block(tx, node.name, reason)
+    for reason in sorted(blocked - dedicated):
+        if reason.startswith(DEDICATED):
+            ledger.unblock(tx, node.name, reason)
+
+
+def _finalizers(tx: Tx, node: Node) -> tuple[str, ...]:
+    """Node services stop before their node is removed."""
+    has_services = any(claim.service for claim in ledger.list_allocations(tx, node=node.name))
+    return (SERVICES_FINALIZER,) if has_services and SERVICES_FINALIZER not in node.finalizers else ()
+
+
+def _drop_rows(tx: Tx, node: Node) -> None:
+    for claim in ledger.list_allocations(tx, node=node.name):
+        if claim.service:  # left behind by a forced deletion
+            ledger.release(tx, claim.id)
+            queue.enqueue(tx, claim.owner)
+    ledger.drop_node(tx, node.name, node.spec.pool)
+    nodes.drop_facts(tx, node.name)
+    node_credentials.revoke_node(tx, node.name)
+    machines.forget(tx, node.name)
+
+
+NODE_WATCHES = (
+    Watches(Drain, lambda _tx, drain: [Ref("node", drain.spec.node)], on=("spec",)),
+    Watches(Template, referring("node"), on=("spec", "removal")),
+)
+NODE_HOOKS = Hooks(spec=_sync_blocks, finalizers=_finalizers, removal=_drop_rows)

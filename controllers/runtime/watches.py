@@ -1,0 +1,107 @@
+"""What a controller declares about writes, and the table through which the store applies those declarations.
+
+Both class attributes are optional:
+
+    watches = (Owns(Job, when=summary_changed), Watches(Node))
+    hooks = Hooks(removal=release_allocations)
+
+They run in the transaction of the write, so a crash cannot separate a write from its consequences.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar, get_args
+
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import Resource
+from rmctl.store import listing, queue, referrers
+from rmctl.store.db.transaction import Tx, Write
+
+AnyResource = Resource[Any, Any]
+R = TypeVar("R", bound=AnyResource)
+
+
+@dataclass(frozen=True)
+class Watches(Generic[R]):
+    """Enqueues resources of the declaring controller's kind after a write to a resource of `kind`."""
+
+    kind: type[R]
+    keys: Callable[[Tx, R], Iterable[Ref]] | None = None
+    """Maps the written resource to the keys to enqueue. By default, every resource of the controller's kind."""
+    on: tuple[Write, ...] = get_args(Write)
+    when: Callable[[R, R], bool] | None = None
+    """Filters updates, given the resource before and after. Creations and removals always pass."""
+
+
+@dataclass(frozen=True)
+class Owns(Generic[R]):
+    """Limits how status writes of children of `kind` enqueue their owner. Without it, each does so immediately."""
+
+    kind: type[R]
+    when: Callable[[Any, R, R], bool]
+    """Gets the owner, and the child before and after. It is skipped while the child is being deleted."""
+    debounce_seconds: Callable[[Any], float] = lambda _owner: 0.0
+
+
+@dataclass(frozen=True)
+class Hooks(Generic[R]):
+    """Keeps the ledger and other tables in step with writes to the controller's own kind. They run before watches."""
+
+    spec: Callable[[Tx, R], None] | None = None
+    """Runs after a creation, and after each change of the spec."""
+    status: Callable[[Tx, R, R], None] | None = None
+    """Gets the resource before and after."""
+    finalizers: Callable[[Tx, R], tuple[str, ...]] | None = None
+    """The finalizers to add when the deletion is requested."""
+    removal: Callable[[Tx, R], None] | None = None
+
+
+NO_HOOKS: Hooks[Any] = Hooks()
+
+
+def referring(kind: str) -> Callable[[Tx, AnyResource], Iterable[Ref]]:
+    """A mapping for `Watches`: the resources of `kind` whose specs refer to the written one. See `Kind.references`."""
+    return lambda tx, target: (ref for ref in referrers.find(tx, target.ref) if ref.kind == kind)
+
+
+class ControllerWatches:
+    """The `WatchTable` that the declarations of some controllers add up to."""
+
+    def __init__(self, controllers: Iterable[Any]) -> None:
+        self._hooks: dict[str, Hooks[Any]] = {}
+        self._owns: dict[tuple[str, type], Owns[Any]] = {}
+        self._watches: dict[tuple[type, Write], list[tuple[str, Watches[Any]]]] = defaultdict(list)
+        for controller in controllers:
+            self._hooks[controller.kind] = getattr(controller, "hooks", NO_HOOKS)
+            for declared in getattr(controller, "watches", ()):
+                if isinstance(declared, Owns):
+                    self._owns[controller.kind, declared.kind] = declared
+                else:
+                    for write in declared.on:
+                        self._watches[declared.kind, write].append((controller.kind, declared))
+
+    def written(self, tx: Tx, write: Write, resource: AnyResource, before: AnyResource | None = None) -> None:
+        hooks = self._hooks.get(resource.ref.kind, NO_HOOKS)
+        if write == "status" and hooks.status is not None:
+            hooks.status(tx, before, resource)
+        elif write == "spec" and hooks.spec is not None:
+            hooks.spec(tx, resource)
+        elif write == "removal" and hooks.removal is not None:
+            hooks.removal(tx, resource)
+        for watcher, watch in self._watches.get((type(resource), write), ()):
+            if watch.when is None or before is None or watch.when(before, resource):
+                for ref in listing.list_refs(tx, watcher) if watch.keys is None else watch.keys(tx, resource):
+                    queue.enqueue(tx, ref)
+
+    def finalizers(self, tx: Tx, resource: AnyResource) -> tuple[str, ...]:
+        hook = self._hooks.get(resource.ref.kind, NO_HOOKS).finalizers
+        return () if hook is None else hook(tx, resource)
+
+    def owner_delay_seconds(self, owner: AnyResource, before: AnyResource, after: AnyResource) -> float | None:
+        owns = self._owns.get((owner.ref.kind, type(after)))
+        if owns is None:
+            return 0.0
+        return owns.debounce_seconds(owner) if after.deleting or owns.when(owner, before, after) else None

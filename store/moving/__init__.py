@@ -1,1 +1,0 @@
-"""Drains and interruptions of nodes, and machines that come and go."""
