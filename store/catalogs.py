@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, delete, insert, select, update
 
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import changes
+from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import catalogs as table
 from rmctl.store.db.transaction import Tx
@@ -22,7 +23,6 @@ NOT_IN_DOCUMENT = frozenset({"revision", "refreshed_at", "awaits"})
 _of_pool = table.c.pool == bindparam("b_pool")
 _of_tier = _of_pool & (table.c.tier == bindparam("b_tier"))
 _is_current = table.c.due_at.is_not(None)
-_current = prepared(select(table).where(_of_pool, _is_current).order_by(table.c.tier))
 _revision = prepared(select(table).where(_of_tier, table.c.revision == bindparam("b_revision")))
 _revisions = prepared(select(table.c.revision).where(_of_tier).order_by(table.c.revision))
 _insert = prepared(insert(table))
@@ -45,16 +45,16 @@ class StoredCatalog(NamedTuple):
     """The number of consecutive refreshes that failed in some part."""
 
 
+def _stored_catalog(row: Any) -> StoredCatalog:
+    return StoredCatalog(row.tier, _parse(row.document, row.revision, row.refreshed_at), row.due_at, row.failures)
+
+
+CURRENT = CachedTable(table.c.pool, _stored_catalog, order_by=["tier"], where=[_is_current])
+
+
 def list_current(tx: Tx, pool: str) -> tuple[StoredCatalog, ...]:
-    """The newest catalog of each tier. The writer answers from memory."""
-
-    def read() -> tuple[StoredCatalog, ...]:
-        return tuple(
-            StoredCatalog(row.tier, _parse(row.document, row.revision, row.refreshed_at), row.due_at, row.failures)
-            for row in tx.execute(_current, {"b_pool": pool})
-        )
-
-    return tx.cached("catalogs", pool, read)
+    """The newest catalog of each tier."""
+    return CURRENT.list(tx, pool)
 
 
 def find(tx: Tx, pool: str, tier: str) -> StoredCatalog | None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
@@ -12,8 +11,9 @@ from sqlalchemy.sql import Executable
 
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
-from rmctl.store.db.kept import Kept
+from rmctl.store.db.cache import DraftCache
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
+from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.transaction import Parameters, Tx
 from rmctl.store.errors import ReadOnly
@@ -25,9 +25,9 @@ AnyResource = Resource[Any, Any]
 
 @dataclass
 class Journal:
-    """The rows that a draft was asked to defer, with their keys, and its notes. A direct write makes it incomplete."""
+    """The arguments of a draft's calls to `defer`, and its notes. A direct write makes it incomplete."""
 
-    rows: list[tuple[Statement, dict[str, Any], tuple[Hashable, ...]]] = field(default_factory=list)
+    rows: list[tuple[Statement, dict[str, Any], Scope | None]] = field(default_factory=list)
     notes: list[object] = field(default_factory=list)
     is_complete: bool = True
 
@@ -41,14 +41,14 @@ class Draft(Tx):
     can read ahead.
     """
 
-    kept: _Overlay
+    cache: DraftCache
 
     def __init__(
         self, snapshot: Tx, new_uuid: Callable[[], str], checkpoint: Callable[[], None], read_set: ReadSet | None = None
     ) -> None:
         self.read_set = read_set or ReadSet()
-        overlay = _Overlay(self.read_set)
-        super().__init__(snapshot._pinned, snapshot.now, writable=False, new_uuid=new_uuid, kept=overlay)  # noqa: SLF001
+        cache = DraftCache(self.read_set.resources)
+        super().__init__(snapshot._pinned, snapshot.now, writable=False, new_uuid=new_uuid, cache=cache)  # noqa: SLF001
         self.read_ahead = ReadAhead(self.read_set)
         self._checkpoint = checkpoint
         self._journal: Journal | None = None
@@ -65,21 +65,24 @@ class Draft(Tx):
 
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         self._checkpoint()
+        if isinstance(statement, Statement) and statement.batchable and isinstance(parameters, dict):
+            self.read_set.add(statement, parameters)
         return super().execute(statement, parameters)
 
-    def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> Any:
-        self._checkpoint()
-        if query.batchable:
-            self.read_set.add(query, parameters, key)
-        return super().lookup(query, parameters, key)
-
-    def defer(self, statement: Statement, values: dict[str, Any], *keys: Hashable, certain: bool = True) -> bool:  # noqa: ARG002
+    def defer(
+        self,
+        statement: Statement,
+        values: dict[str, Any],
+        about: Scope | None = None,
+        *,
+        certain: bool = True,  # noqa: ARG002
+    ) -> bool:
         self._checkpoint()
         if self._journal is not None:
-            self._journal.rows.append((statement, values, keys))
+            self._journal.rows.append((statement, values, about))
         return True
 
-    def write(self, statement: Statement | Executable, parameters: Parameters = None, owner: str | None = None) -> Any:  # noqa: ARG002
+    def write(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:  # noqa: ARG002
         self._checkpoint()
         if self._journal is not None:
             self._journal.is_complete = False
@@ -104,37 +107,11 @@ class _Discarded(NamedTuple):
     rowcount: int = 1
 
 
-class _Overlay(Kept):
-    """Evicts nothing, and never replaces a drafted resource with its stored version."""
-
-    def __init__(self, read_set: ReadSet) -> None:
-        super().__init__(sys.maxsize)
-        self.drafted: dict[str, dict[Ref, AnyResource | None]] = {}
-        """By kind. None stands for a removed resource."""
-        self._read_set = read_set
-
-    def read(self, resource: AnyResource) -> None:
-        drafted = self.drafted.get(resource.ref.kind, {})
-        if resource.ref not in drafted:
-            self._read_set.resources[resource.uid] = resource
-        if drafted.get(resource.ref, resource) is resource:
-            super().read(resource)
-
-    def write(self, resource: AnyResource) -> None:
-        self.drafted.setdefault(resource.ref.kind, {})[resource.ref] = resource
-        super().write(resource)
-
-    def remove(self, ref: Ref) -> None:
-        self.drafted.setdefault(ref.kind, {})[ref] = None
-        super().remove(ref)
-        self.miss(ref)
-
-
 def with_drafted(
     tx: Tx, kind: str, stored: tuple[AnyResource, ...], matches: Callable[[AnyResource], bool]
 ) -> tuple[AnyResource, ...]:
     """The result of a query for one kind, corrected for the writes of a draft. `matches` is the query's condition."""
-    drafted = tx.kept.drafted.get(kind) if isinstance(tx, Draft) else None
+    drafted = tx.cache.drafted.get(kind) if isinstance(tx, Draft) else None
     if not drafted:
         return stored
     merged = [resource for resource in stored if resource.ref not in drafted]

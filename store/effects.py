@@ -29,6 +29,7 @@ from rmctl.resources.records.effect import (
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
 from rmctl.store import events, resource_rows
+from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as table
 from rmctl.store.db.tables import streams
@@ -54,7 +55,6 @@ _ours = or_(table.c.provider != AGENTS, ~_elsewhere)
 _insert = prepared(insert(table).on_conflict_do_nothing())
 _find = prepared(select(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
 _of_owner = select(table).where(table.c.uid == bindparam("u")).order_by(table.c.created_at, table.c.key)
-_list_of_owner = prepared(_of_owner)
 _list_open = prepared(_of_owner.where(OPEN))
 _any_open = prepared(select(exists().where(table.c.uid == bindparam("u"), OPEN)))
 _all = select(table).order_by(table.c.created_at.desc(), table.c.uid, table.c.key)
@@ -157,11 +157,7 @@ def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
         created_at=tx.now,
         available_at=tx.now,
     )
-    known = tx.known("effects", owner.uid)
-    is_new = known is not None and all(one.key != effect.key for one in known)
-    if tx.defer(_insert, row_of(new), owner.uid, certain=is_new):
-        if known is not None:
-            tx.keep("effects", owner.uid, tuple(sorted((*known, new), key=_order)))
+    if EFFECTS.insert(tx, _insert, row_of(new), new):
         tx.notify(EffectDue(effect.provider, tx.now))
         events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.words))
         return new
@@ -180,11 +176,7 @@ def find(tx: Tx, uid: str, key: str) -> EffectRecord | None:
 
 def list_of(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
     """All effects of a resource, oldest first."""
-    return tx.cached("effects", uid, lambda: tuple(map(record_of, tx.lookup(_list_of_owner, {"u": uid}, uid))))
-
-
-def _order(record: EffectRecord) -> tuple[float, str]:
-    return record.created_at, record.key
+    return EFFECTS.list(tx, uid)
 
 
 def list_open(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
@@ -194,9 +186,8 @@ def list_open(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
 
 def any_open(tx: Tx, uid: str) -> bool:
     """Whether a resource has a pending or indeterminate effect."""
-    known = tx.known("effects", uid)
-    if known is not None:
-        return any(not one.final for one in known)
+    if (cached := EFFECTS.peek(tx, uid)) is not None:
+        return any(not effect.final for effect in cached)
     return bool(tx.execute(_any_open, {"u": uid}).scalar_one())
 
 
@@ -224,7 +215,7 @@ def claim(
 
     An effect whose row cannot be read is postponed, so that it does not block the others.
     """
-    claims, updates = [], []
+    claims = []
     for row in tx.execute(_due, {"p": provider, "now": tx.now, "limit": limit, "me": tx.server}).all():
         try:
             found = record_of(row)
@@ -232,28 +223,20 @@ def claim(
             tx.write(_update_open, {"b_uid": row.uid, "b_key": row.key, "available_at": tx.now + UNREADABLE_SECONDS})
             continue
         raw = token()
-        updates.append(
-            {
-                "b_uid": row.uid,
-                "b_key": row.key,
-                "b_lease": row.lease_generation,
-                "token_hash": hashed(raw),
-                "expires_at": tx.now + lease,
-                "lease_generation": row.lease_generation + 1,
-                "attempts": row.attempts + 1,
-                "started_at": tx.now,
-                "server": tx.server,
-            }
-        )
+        values = {
+            "b_uid": row.uid,
+            "b_key": row.key,
+            "b_lease": row.lease_generation,
+            "token_hash": hashed(raw),
+            "expires_at": tx.now + lease,
+            "lease_generation": row.lease_generation + 1,
+            "attempts": row.attempts + 1,
+            "started_at": tx.now,
+            "server": tx.server,
+        }
         claimed = changed(found, attempts=row.attempts + 1, started_at=tx.now)
+        EFFECTS.put(tx, _claim, values, claimed)
         claims.append(EffectClaim(claimed, raw, row.lease_generation + 1, tx.now + lease))
-    if updates:
-        known = {one.record.uid: tx.known("effects", one.record.uid) for one in claims}
-        tx.write(_claim, updates)
-        for one in (claim.record for claim in claims):
-            begun = {"attempts": one.attempts, "started_at": one.started_at}
-            _keep_changed(tx, one.uid, known[one.uid], one.key, begun)
-            known[one.uid] = tx.known("effects", one.uid)
     return tuple(claims)
 
 
@@ -326,18 +309,16 @@ def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
         "token_hash": None,
         "expires_at": None,
     }
-    known = tx.known("effects", claim.record.uid)
-    is_ours = tx.now < claim.expires_at and claim.record in (known or ())
-    if not tx.defer(_update_claimed, {**guard, **values}, claim.record.uid, certain=is_ours):
+    finished, is_live = changed(claim.record, **values), tx.now < claim.expires_at
+    if not EFFECTS.update(
+        tx,
+        _update_claimed,
+        guard | values,
+        where=lambda row: is_live and row == claim.record,
+        change=lambda _: finished,
+    ):
         raise ClaimLost(claim.record.id)
-    _keep_changed(tx, claim.record.uid, known, claim.record.key, values)
-    return changed(claim.record, **values)
-
-
-def _keep_changed(tx: Tx, uid: str, known: tuple[EffectRecord, ...] | None, key: str, values: dict[str, Any]) -> None:
-    """Keep the effects of an owner with these values in one of them, if they were known before it was written."""
-    if known is not None:
-        tx.keep("effects", uid, tuple(changed(one, **values) if one.key == key else one for one in known))
+    return finished
 
 
 def cancel(tx: Tx, claim: EffectClaim) -> EffectRecord:
@@ -466,6 +447,9 @@ def record_of(row: Any) -> EffectRecord:
         available_at=row.available_at,
         cancelled=bool(row.cancelled),
     )
+
+
+EFFECTS = CachedTable(table.c.uid, record_of, order_by=["created_at", "key"])
 
 
 def shortened(text: str) -> str:

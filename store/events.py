@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection
 from dataclasses import dataclass
 from json.encoder import encode_basestring
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Row, and_, bindparam, case, delete, func, insert, or_, select, update
 
@@ -15,6 +15,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.event import AUDIT, Event, Severity
 from rmctl.store import changes
+from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.json_text import json_text
 from rmctl.store.db.numbering import Numbering
 from rmctl.store.db.statements import Statement, prepared
@@ -29,8 +30,6 @@ KEEP_NORMAL = 50
 KEEP_WARNING = 100
 KEEP_AUDIT = 1000
 """Rows kept for each resource. Each severity has its own limit, so that many events of one do not evict the others."""
-MOST_KNOWN = 12
-"""The writer remembers the events of a new resource until it has so many."""
 
 
 @dataclass(frozen=True)
@@ -50,11 +49,19 @@ class EventRecord:
     revision: int
 
 
+class Title(NamedTuple):
+    id: int
+    type: str
+    message: str
+
+
+TITLES = CachedTable(table.c.uid, lambda row: Title(row.id, row.type, row.message), order_by=["id"], max_rows=12)
+"""Cached only for a new resource, whose first events then need no query for an equal one."""
 _is_same = and_(table.c.type == bindparam("t"), table.c.severity == bindparam("s"), table.c.message == bindparam("m"))
 _same_severity = and_(table.c.severity == bindparam("s"), table.c.type != AUDIT)
 
 
-def _summary_of(counted: ColumnElement[bool]) -> Statement:
+def _summary_of(counted: ColumnElement[bool], *, audit: bool) -> Statement:
     """The row of an equal event, the number of rows that count towards the limit, and at the limit the oldest one."""
     of_resource, total = table.c.uid == bindparam("u"), func.count(case((counted, 1)))
     oldest = select(table.c.id).where(of_resource, counted).order_by(table.c.last_at, table.c.id).limit(1)
@@ -65,14 +72,13 @@ def _summary_of(counted: ColumnElement[bool]) -> Statement:
         total.label("total"),
         case((total == bindparam("keep"), oldest.correlate(None).scalar_subquery())).label("oldest"),
     )
-    return prepared(query.where(of_resource), batchable=True)
+    return prepared(query.where(of_resource), key=["uid"], tags={"audit": audit}, batchable=True)
 
 
-_summary, _summary_audit = _summary_of(_same_severity), _summary_of(table.c.type == AUDIT)
-_titles = prepared(select(table.c.type, table.c.message).where(table.c.uid == bindparam("u")).order_by(table.c.id))
+_summary, _summary_audit = _summary_of(_same_severity, audit=False), _summary_of(table.c.type == AUDIT, audit=True)
 _insert = prepared(insert(table))
-_delete = prepared(delete(table).where(table.c.id == bindparam("i")))
-_raise_count = prepared(update(table).where(table.c.id == bindparam("b_id")))
+_delete = prepared(delete(table).where(table.c.id == bindparam("i"), table.c.uid == bindparam("u")))
+_raise_count = prepared(update(table).where(table.c.id == bindparam("b_id"), table.c.uid == bindparam("u")))
 _newest = select(table).order_by(table.c.last_at.desc(), table.c.id.desc())
 _surplus_of = (
     select(table.c.id)
@@ -89,11 +95,11 @@ def add(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
 
     Raises TooLarge for a payload over 64 KiB.
     """
-    titles = tx.known("events", uid)
-    if titles is not None and (event.type, event.message) not in titles:
+    titles = TITLES.peek(tx, uid)
+    if titles is not None and all(title[1:] != (event.type, event.message) for title in titles):
         return add_new(tx, ref, uid, event)
     values = {"u": uid, "t": event.type, "s": event.severity, "m": event.message, "keep": _most(event)}
-    known = tx.lookup(_summary_audit if event.type == AUDIT else _summary, values, _key(uid, event)).first()
+    known = tx.execute(_summary_audit if event.type == AUDIT else _summary, values).first()
     if known.same is None:
         number = add_new(tx, ref, uid, event)
     else:
@@ -102,13 +108,13 @@ def add(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     if known.total > _most(event):
         _trim(tx, uid, event)
     elif known.same is None and known.oldest is not None:
-        tx.defer(_delete, {"i": known.oldest}, uid, _key(uid, event))
+        tx.defer(_delete, {"i": known.oldest, "u": uid}, _tags(event))
     return number
 
 
-def _key(uid: str, event: Event) -> tuple[str, bool]:
+def _tags(event: Event) -> dict[str, bool]:
     """A write adds an audit event and another one, and neither affects the summary for the other."""
-    return uid, event.type == AUDIT
+    return {"audit": event.type == AUDIT}
 
 
 def _most(event: Event) -> int:
@@ -120,29 +126,26 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     """Record an event that cannot have an equal one yet. Surplus rows are deleted by the next `add`."""
     payload = _bounded(event)
     revision = _append(tx, "ADDED", ref, uid, event, payload, count=1, first=tx.now)
-    number, titles = IDS.take(tx), tx.known("events", uid)
-    tx.defer(
-        _insert,
-        {
-            "id": number,
-            "uid": uid,
-            "kind": ref.kind,
-            "project": ref.project,
-            "name": ref.name,
-            "type": event.type,
-            "severity": event.severity,
-            "message": event.message,
-            "payload": payload,
-            "count": 1,
-            "first_at": tx.now,
-            "last_at": tx.now,
-            "revision": revision,
-        },
-        uid,
-        _key(uid, event),
-    )
-    if titles is not None and len(titles) < MOST_KNOWN and event.message.isprintable():  # else it may be stored altered
-        tx.keep("events", uid, (*titles, (event.type, event.message)))
+    number = IDS.take(tx)
+    values = {
+        "id": number,
+        "uid": uid,
+        "kind": ref.kind,
+        "project": ref.project,
+        "name": ref.name,
+        "type": event.type,
+        "severity": event.severity,
+        "message": event.message,
+        "payload": payload,
+        "count": 1,
+        "first_at": tx.now,
+        "last_at": tx.now,
+        "revision": revision,
+    }
+    if event.message.isprintable():
+        TITLES.put(tx, _insert, values, Title(number, event.type, event.message), _tags(event))
+    else:  # the database may store it altered
+        tx.defer(_insert, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))
     return number
 
@@ -151,8 +154,8 @@ def _count_up(tx: Tx, known: Row[Any], ref: Ref, uid: str, event: Event) -> None
     payload = _bounded(event)
     count = known.repeats + 1
     revision = _append(tx, "MODIFIED", ref, uid, event, payload, count=count, first=known.first_at)
-    values = {"b_id": known.same, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
-    tx.defer(_raise_count, values, uid, _key(uid, event))
+    values = {"b_id": known.same, "u": uid, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
+    tx.defer(_raise_count, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))
 
 
@@ -211,11 +214,6 @@ def list_for(
     return tuple(map(_read, tx.execute(statement)))
 
 
-def list_titles(tx: Tx, uid: str) -> tuple[tuple[str, str], ...]:
-    """The type and the message of each event of a resource, oldest first."""
-    return tuple((row.type, row.message) for row in tx.execute(_titles, {"u": uid}))
-
-
 def latest(tx: Tx, limit: int, among: int) -> tuple[EventRecord, ...]:
     """The newest events of the fleet that people or failures caused, newest first. Searches `among` so many only."""
     newest = select(table).order_by(table.c.revision.desc()).limit(among).subquery()
@@ -233,9 +231,9 @@ def _trim(tx: Tx, uid: str, event: Event) -> None:
         rows = tx.execute(_surplus_audit, {"u": uid, "keep": _most(event)})
     else:
         rows = tx.execute(_surplus, {"u": uid, "s": event.severity, "keep": _most(event)})
-    surplus = [{"i": row.id} for row in rows]
+    surplus = [{"i": row.id, "u": uid} for row in rows]
     if surplus:
-        tx.write(_delete, surplus, uid)
+        tx.write(_delete, surplus)
 
 
 def _read(row: Row[Any]) -> EventRecord:

@@ -15,12 +15,12 @@ from rmctl.resources.names import Ref
 from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.resources.wire import API_VERSION, owner_reference, status_document
 from rmctl.store import resource_rows
+from rmctl.store.db.cached_resources import BY_LABEL, read_rows
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.resource_rows import read_rows, verified
-from rmctl.store.specs import labels
+from rmctl.store.resource_rows import verified
 
 _by_ref = prepared(
     select(table).where(
@@ -30,7 +30,6 @@ _by_ref = prepared(
 _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.project, table.c.name)
 _all_of = prepared(_all)
 _all_in = prepared(_all.where(table.c.project == bindparam("p")))
-_labelled = prepared(labels.select_labelled(table))
 Key = tuple[str, str]
 """Project and name."""
 _rows = select(table).order_by(table.c.project, table.c.name).limit(bindparam("limit"))
@@ -51,7 +50,7 @@ def list_rows(tx: Tx, kind: str, project: str | None = None) -> tuple[Any, ...]:
 
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[Any, ...]:
     """The rows of a kind that have a label, by project and name."""
-    rows = read_rows(tx, tx.execute(_labelled, {"k": kind, "l": key, "v": value}), verified)
+    rows = read_rows(tx, tx.execute(BY_LABEL, {"k": kind, "l": key, "v": value}), verified)
     kept = [row for row in rows if project is None or row.project == project]
     return tuple(sorted(kept, key=lambda row: (row.project, row.name)))
 

@@ -6,7 +6,7 @@ Only the agent API writes them, never a reconcile.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -16,6 +16,7 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
+from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, streams
 from rmctl.store.db.transaction import Tx
@@ -32,7 +33,6 @@ LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 OPTIONAL_FACTS = ("epoch", "mismatch")
 """Stored there too, if they are set."""
 
-_facts = prepared(select(node_facts).where(node_facts.c.node == bindparam("n")))
 _put_facts = insert(node_facts)
 _upsert_facts = prepared(
     _put_facts.on_conflict_do_update(
@@ -57,7 +57,6 @@ _fell_silent = prepared(
 _update_facts = prepared(update(node_facts).where(node_facts.c.node == bindparam("b_node")))
 _ordered = select(instances).order_by(instances.c.uid, instances.c.attempt, instances.c.id)
 _instances = prepared(_ordered)
-_instances_of = prepared(_ordered.where(instances.c.uid == bindparam("u")))
 _instances_on = prepared(_ordered.where(instances.c.node == bindparam("n")))
 _ended_at_once = prepared(
     _ordered.where(
@@ -101,8 +100,7 @@ _upsert_tail = prepared(
 
 
 def facts(tx: Tx, node: str) -> NodeFacts | None:
-    found = tx.cached("node_facts", node, lambda: tuple(map(_read_facts, tx.lookup(_facts, {"n": node}, node))))
-    return found[0] if found else None
+    return next(iter(FACTS.list(tx, node)), None)
 
 
 def all_facts(tx: Tx) -> tuple[NodeFacts, ...]:
@@ -127,7 +125,6 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
             "report_seq": facts.report_seq,
             "connected": int(facts.connected),
         },
-        facts.node,
     )
     tx.notify(NodeReported(facts))
 
@@ -157,10 +154,8 @@ def restart_clocks(tx: Tx) -> None:
 
 
 def set_report_seq(tx: Tx, node: str, seq: int) -> None:
-    known = tx.known("node_facts", node)
-    tx.defer(_update_facts, {"b_node": node, "report_seq": seq}, node, certain=bool(known))
-    if known is not None:
-        tx.keep("node_facts", node, tuple(changed(one, report_seq=seq) for one in known))
+    values = {"b_node": node, "report_seq": seq}
+    FACTS.update(tx, _update_facts, values, where=lambda _: True, change=lambda row: changed(row, report_seq=seq))
 
 
 def drop_facts(tx: Tx, node: str) -> None:
@@ -172,9 +167,10 @@ def drop_facts(tx: Tx, node: str) -> None:
 def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -> tuple[Instance, ...]:
     """Instances of a job, of a node or of all, by uid and id."""
     if uid is not None:
-        found = tx.cached("instances", uid, lambda: _read_instances(tx.lookup(_instances_of, {"u": uid}, uid)))
+        found = INSTANCES.list(tx, uid)
     else:
-        found = _read_instances(tx.execute(_instances) if node is None else tx.execute(_instances_on, {"n": node}))
+        rows = tx.execute(_instances) if node is None else tx.execute(_instances_on, {"n": node})
+        found = tuple(map(_read_instance, rows))
     return found if node is None else tuple(i for i in found if i.node == node)
 
 
@@ -185,12 +181,8 @@ def ended_at_once(tx: Tx, node: str, since: float, within: float) -> tuple[Insta
 
 
 def put_instance(tx: Tx, instance: Instance) -> None:
-    known = tx.known("instances", instance.uid)
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
-    tx.defer(_upsert_instance, values, instance.uid)
-    if known is not None:
-        others = (one for one in known if one.id != instance.id)
-        tx.keep("instances", instance.uid, tuple(sorted((*others, instance), key=_order)))
+    INSTANCES.put(tx, _upsert_instance, values, instance)
     if not instance.alive:
         _trim(tx, instance.uid)
 
@@ -251,14 +243,10 @@ def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
     return Inventory(**{**known, **lists, "nics": nics, "drivers": drivers, "devices": devices}), extra
 
 
-def _order(instance: Instance) -> tuple[str, int, str]:
-    return instance.uid, instance.attempt, instance.id
-
-
-def _read_instances(rows: Iterable[Row[Any]]) -> tuple[Instance, ...]:
-    return tuple(map(_read_instance, rows))
-
-
 def _read_instance(row: Row[Any]) -> Instance:
     ports = () if row.ports == "[]" else tuple(json.loads(row.ports))
     return Instance(**{**row._mapping, "ports": ports, "ready": bool(row.ready)})
+
+
+FACTS = CachedTable(node_facts.c.node, _read_facts, order_by=["node"])
+INSTANCES = CachedTable(instances.c.uid, _read_instance, order_by=["attempt", "id"])

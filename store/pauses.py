@@ -19,13 +19,16 @@ from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
 from rmctl.store.notifications import EffectDue, EffectsResumed, RunDue
+from rmctl.store.resource_rows import RESOURCES
 
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
 _columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations)
-_by_uid = prepared(_columns.where(table.c.uid == bindparam("u")))
+_by_uid = prepared(_columns.where(table.c.uid == bindparam("u")), key=["uid"])
 _pool = prepared(
-    _columns.where(table.c.kind == "pool", table.c.project == "", table.c.name == bindparam("n")), batchable=True
+    _columns.where(table.c.kind == "pool", table.c.project == "", table.c.name == bindparam("n")),
+    key=["name"],
+    batchable=True,
 )
 _members = (
     select(table.c.kind, table.c.project, table.c.name, table.c.spec)
@@ -56,11 +59,9 @@ def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
 
 def _annotations_of(tx: Tx, *, uid: str = "", pool: str = "") -> tuple[Ref, Mapping[str, Any]] | None:
     """Without reading the rest of the row, which may be damaged."""
-    if tx.kept is not None:
-        known = tx.kept.by_uid(uid) if uid else tx.kept.find(Ref("pool", pool))
-        if known is not None:
-            return known.ref, known.annotations
-    row = (tx.lookup(_by_uid, {"u": uid}, uid) if uid else tx.lookup(_pool, {"n": pool}, Ref("pool", pool))).first()
+    if (cached := RESOURCES.peek(tx, uid or Ref("pool", pool))) is not None:
+        return cached.ref, cached.annotations
+    row = (tx.execute(_by_uid, {"u": uid}) if uid else tx.execute(_pool, {"n": pool})).first()
     if row is None:
         return None
     return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}

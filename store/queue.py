@@ -15,12 +15,14 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
+from rmctl.store.db.cache import NO_CACHE
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import queue as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.db.wakes import Woken
 from rmctl.store.errors import ClaimLost
 from rmctl.store.notifications import KeyDue
+from rmctl.store.resource_rows import RESOURCES
 
 LEASE_SECONDS = 120.0
 MIN_LEASE_SECONDS = 0.3
@@ -83,7 +85,7 @@ _urgent = prepared(  # few rows, found by the primary key however long the queue
         table.c.available_at - case(HEAD_STARTS, value=table.c.kind, else_=0.0).cast(Double)
     )
 )
-_row = prepared(select(table).where(*_key))
+_row = prepared(select(table).where(*_key), key=["kind", "project", "name"])
 _claim = prepared(
     update(table)
     .where(
@@ -107,7 +109,7 @@ _claimed = (
     table.c.lease_generation == bindparam("g"),
     or_(table.c.token_hash.is_(None), table.c.expires_at > bindparam("now")),
 )
-_find_wakes = prepared(select(table.c.wakes).where(*_claimed))
+_find_wakes = prepared(select(table.c.wakes).where(*_claimed), key=["kind", "project", "name"])
 _renew = prepared(update(table).where(*_claimed).values(expires_at=bindparam("expires")))
 _settle = prepared(delete(table).where(*_claimed, table.c.wakes == bindparam("w")))
 _release = prepared(
@@ -159,36 +161,36 @@ class Claim:
 def enqueue(tx: Tx, ref: Ref, at: float | None = None) -> None:
     """Wake a key. If it is queued already it is due at the earlier of both times. Claims are not affected."""
     due = tx.now if at is None else at
-    if tx.kept is None or due > tx.now or not tx.kept.wakes.wake(ref, due):
+    if tx.cache is NO_CACHE or due > tx.now or not tx.cache.wakes.wake(ref, due):
         _put_row(tx, ref, due)
     tx.notify(KeyDue(ref, due))
 
 
 def _put_row(tx: Tx, ref: Ref, due: float, lane: int | None = None) -> None:
-    if tx.kept is not None:
-        earlier = tx.kept.wakes.take(ref)
+    if tx.cache is not NO_CACHE:
+        earlier = tx.cache.wakes.take(ref)
         due = due if earlier is None else min(due, earlier)
-        tx.kept.wakes.mark_unqueued(ref, False)
+        tx.cache.wakes.mark_unqueued(ref, False)
     _changes(tx, ref)
-    tx.defer(_enqueue, {**_key_values(ref), "at": due, "now": due, "lane": lane or lane_of(ref)}, ref)
+    tx.defer(_enqueue, {**_key_values(ref), "at": due, "now": due, "lane": lane or lane_of(ref)})
 
 
 def write_wakes(tx: Tx) -> None:
     """Give a row to each key that was woken and has none. The writer does it before each commit."""
-    if tx.kept is not None:
-        for ref, at in list(tx.kept.wakes.due.items()):
+    if tx.cache is not NO_CACHE:
+        for ref, at in list(tx.cache.wakes.due.items()):
             _put_row(tx, ref, at)
 
 
 def expect_new(tx: Tx, ref: Ref) -> None:
     """A resource of this name is being created: its key has no row."""
-    if tx.kept is not None and lane_of(ref) == HERE:
-        tx.kept.wakes.mark_unqueued(ref)
+    if tx.cache is not NO_CACHE and lane_of(ref) == HERE:
+        tx.cache.wakes.mark_unqueued(ref)
 
 
 def enqueue_applied(tx: Tx, ref: Ref) -> None:
     """Wake the key of a new or changed resource. The bundles of a large apply wait in a lane of their own."""
-    if ref.kind == "bundle" and tx.kept is not None and tx.kept.count_changes() > BULK_AFTER:
+    if ref.kind == "bundle" and RESOURCES.count_writes(tx) > BULK_AFTER:
         _put_row(tx, ref, tx.now, BULK)
         tx.notify(KeyDue(ref, tx.now))
     else:
@@ -234,10 +236,10 @@ def claim(
 
 def due_keys(tx: Tx, limit: int) -> list[Due]:
     """The built-in keys that are to be reconciled next, for `take`."""
-    if tx.kept is None:
+    if tx.cache is NO_CACHE:
         return list(_due_rows(tx, limit, HERE))
-    tx.kept.queued.clear()
-    rows = [*_due_rows(tx, limit, HERE), *tx.kept.wakes.first(limit, HEAD_STARTS)]
+    tx.cache.queued.clear()
+    rows = [*_due_rows(tx, limit, HERE), *tx.cache.wakes.first(limit, HEAD_STARTS)]
     return sorted(rows, key=lambda row: row.available_at - HEAD_STARTS.get(row.kind, 0.0))[:limit]
 
 
@@ -264,7 +266,7 @@ def any_in_bulk(tx: Tx, project: str | None) -> bool:
 
 def is_due_by(tx: Tx, ref: Ref, at: float) -> bool:
     write_wakes(tx)
-    row = tx.lookup(_row, _key_values(ref), ref).first()
+    row = tx.execute(_row, _key_values(ref)).first()
     return row is not None and row.available_at <= at
 
 
@@ -272,11 +274,11 @@ def take(tx: Tx, due: Due, *, token: Callable[[], str], backoff: Backoff) -> Cla
     """Take a key to reconcile it within this transaction, without a lease. None if it is not due any more."""
     ref, row = Ref(due.kind, due.name, due.project), cast("Any", due)
     if isinstance(due, Woken):
-        since = None if tx.kept is None else tx.kept.wakes.take(ref)
+        since = None if tx.cache is NO_CACHE else tx.cache.wakes.take(ref)
         if since is not None:
             return Claim(ref, token(), 0, NO_ROW, 0, 0, math.inf, since, taken_at=tx.now)
-    if tx.kept is None or ref in tx.kept.queued or isinstance(due, Woken):
-        row = tx.lookup(_row, _key_values(ref), ref).first()
+    if tx.cache is NO_CACHE or ref in tx.cache.queued or isinstance(due, Woken):
+        row = tx.execute(_row, _key_values(ref)).first()
     if row is None or row.available_at > tx.now:
         return None
     if row.token_hash is not None:
@@ -289,8 +291,8 @@ def take(tx: Tx, due: Due, *, token: Callable[[], str], backoff: Backoff) -> Cla
 
 def _changes(tx: Tx, ref: Ref) -> None:
     """Let `take` read the row again."""
-    if tx.kept is not None:
-        tx.kept.queued.add(ref)
+    if tx.cache is not NO_CACHE:
+        tx.cache.queued.add(ref)
 
 
 def _due_rows(tx: Tx, limit: int, lane: int) -> list[Row[Any]]:
@@ -327,8 +329,8 @@ def _back_off_expired(tx: Tx, row: Row[Any], backoff: Backoff) -> None:
 def check_claim(tx: Tx, claim: Claim) -> int:
     """Check a claim before its pass writes anything, and return the wakes of the key so far. Raises ClaimLost."""
     if _has_no_row(tx, claim):
-        return NO_ROW + (tx.kept is not None and claim.ref in tx.kept.wakes.due)
-    wakes = tx.lookup(_find_wakes, _claim_values(tx, claim), claim.ref).scalar_one_or_none()
+        return NO_ROW + (tx.cache is not NO_CACHE and claim.ref in tx.cache.wakes.due)
+    wakes = tx.execute(_find_wakes, _claim_values(tx, claim)).scalar_one_or_none()
     if wakes is None:
         raise ClaimLost(claim.ref)
     return int(wakes)
@@ -346,20 +348,20 @@ def settle(tx: Tx, claim: Claim) -> None:
         return
     claim = _with_row(tx, claim)
     values = {**_claim_values(tx, claim), "w": claim.wakes}
-    if not tx.defer(_settle, values, claim.ref, certain=_is_untouched(tx, claim)):
+    if not tx.defer(_settle, values, certain=_is_untouched(tx, claim)):
         check_claim(tx, claim)
         _end_claim(tx, claim, at=tx.now, errors=0, conflicts=0)
-    elif tx.kept is not None and lane_of(claim.ref) == HERE:
-        tx.kept.wakes.mark_unqueued(claim.ref)
+    elif tx.cache is not NO_CACHE and lane_of(claim.ref) == HERE:
+        tx.cache.wakes.mark_unqueued(claim.ref)
 
 
 def _is_untouched(tx: Tx, claim: Claim) -> bool:
     """Whether the row is as this transaction has taken it."""
-    return claim.taken_at is not None and tx.kept is not None and claim.ref not in tx.kept.queued
+    return claim.taken_at is not None and tx.cache is not NO_CACHE and claim.ref not in tx.cache.queued
 
 
 def _has_no_row(tx: Tx, claim: Claim) -> bool:
-    return claim.wakes == NO_ROW and tx.kept is not None and tx.kept.wakes.is_unqueued(claim.ref)
+    return claim.wakes == NO_ROW and tx.cache is not NO_CACHE and tx.cache.wakes.is_unqueued(claim.ref)
 
 
 def _with_row(tx: Tx, claim: Claim) -> Claim:
@@ -367,8 +369,8 @@ def _with_row(tx: Tx, claim: Claim) -> Claim:
     if claim.wakes != NO_ROW:
         return claim
     if _has_no_row(tx, claim):
-        assert tx.kept is not None
-        since = tx.kept.wakes.take(claim.ref)
+        assert tx.cache is not NO_CACHE
+        since = tx.cache.wakes.take(claim.ref)
         _put_row(tx, claim.ref, claim.due_since)
         if since is not None:
             _put_row(tx, claim.ref, since)
@@ -412,7 +414,7 @@ def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) 
     claim = _with_row(tx, claim)
     _changes(tx, claim.ref)
     values = {"at": at, "since": at, "e": errors, "c": conflicts, "ran": claim.taken_at, "to": lane_of(claim.ref)}
-    if not tx.defer(_release, {**_claim_values(tx, claim), **values}, claim.ref, certain=claim.taken_at is not None):
+    if not tx.defer(_release, {**_claim_values(tx, claim), **values}, certain=claim.taken_at is not None):
         raise ClaimLost(claim.ref)
     tx.notify(KeyDue(claim.ref, at))
 
@@ -428,9 +430,9 @@ def expire_of(tx: Tx, server: str) -> None:
 
 
 def remove(tx: Tx, ref: Ref) -> None:
-    if tx.kept is not None:
-        tx.kept.wakes.take(ref)
-        if tx.kept.wakes.is_unqueued(ref):
+    if tx.cache is not NO_CACHE:
+        tx.cache.wakes.take(ref)
+        if tx.cache.wakes.is_unqueued(ref):
             return
     _changes(tx, ref)
     tx.write(_remove, _key_values(ref))

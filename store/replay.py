@@ -5,19 +5,20 @@ The rows keep the timestamps of the rehearsal. Only their revisions and event id
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from rmctl.resources.names import Ref
 from rmctl.store import changes, events, resources
 from rmctl.store.db import tables
+from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, Journal
 from rmctl.store.errors import Corrupt, RehearsalOutdated
 from rmctl.store.notifications import EventRecorded, KeyDue, ResourceWritten, RevisionAdded
-from rmctl.store.resource_rows import AnyResource, changed
+from rmctl.store.resource_rows import RESOURCES, AnyResource, changed
 from rmctl.store.specs import managed_fields
 
 T = TypeVar("T")
@@ -39,7 +40,7 @@ NOTES = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
 class _Row(NamedTuple):
     statement: Statement
     values: dict[str, Any]
-    keys: Sequence[Hashable]
+    about: Scope | None
     revision_column: str
 
 
@@ -88,7 +89,7 @@ class Replay(Generic[T]):
             if recording is None:
                 return self._record(tx, ref, write)
             if recording.written is not None:
-                tx.kept.write(recording.written.resource)
+                RESOURCES.adopt(tx, recording.written.resource, recording.written.before)
             return recording.result
         if (
             recording is None
@@ -130,7 +131,7 @@ class Replay(Generic[T]):
 def _expect_reads(draft: Draft, refs: Sequence[Ref]) -> None:
     """Batch the reads of the rehearsal: after each statement, it has to win the GIL back from a busy writer."""
     for ref in refs:
-        resources.expect_find(draft.read_set, ref)
+        RESOURCES.expect_find(draft.read_set, ref)
     for ref in refs:
         with suppress(Corrupt):  # the write reports it
             if (live := resources.find(draft, ref)) is not None:
@@ -155,13 +156,15 @@ def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
     revisions, event_ids = recording.revisions, recording.event_ids
     shift = changes.REVISIONS.take(tx, len(revisions)) - revisions.start
     id_shift = events.IDS.take(tx, len(event_ids)) - event_ids.start
-    for statement, values, keys, column in recording.rows:
+    if recording.written is not None and recording.written.before is None:
+        RESOURCES.expect_new(tx, recording.written.resource.uid)
+    for statement, values, about, column in recording.rows:
         row = values
         if column in values:
             row = {**values, column: values[column] + shift}
             if "id" in values:
                 row["id"] += id_shift
-        tx.defer(statement, row, *keys)
+        tx.defer(statement, row, about)
     tx.notes += [RevisionAdded(revision + shift) for revision in revisions]
     tx.notes += recording.events
     if recording.written is None:

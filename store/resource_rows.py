@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import cache, lru_cache
 from itertools import zip_longest
 from typing import Any, NamedTuple, TypeVar
@@ -19,6 +18,7 @@ from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
+from rmctl.store.db.cached_resources import CachedResources
 from rmctl.store.db.json_text import json_text
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, resources
@@ -57,7 +57,6 @@ _last = prepared(
     .order_by(changes.c.revision.desc())
     .limit(1)
 )
-_update = prepared(update(resources).where(resources.c.uid == bindparam("b_uid")))
 
 
 class Texts(NamedTuple):
@@ -188,6 +187,9 @@ def resource_of(row: Any, earlier: AnyResource | None = None) -> AnyResource:
     )
 
 
+RESOURCES = CachedResources(parse=resource_of, serialize=row_of)
+
+
 def cached(parse: Callable[[Any, str], T]) -> Callable[[Any, str], T]:
     """Cache a parser of short texts. Its readers share the values, which are frozen or never changed."""
     fast = lru_cache(CACHED_TEXTS)(parse)
@@ -210,22 +212,6 @@ def parse_status(model: Any, text: str) -> Any:
 def parse_plain(_model: Any, text: str) -> Any:
     """Parse labels, annotations, finalizers or the request of an effect."""
     return json.loads(text)
-
-
-def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T, ...]:
-    """Read rows, skip corrupt ones and record them in `tx.corrupt_rows`. Raises Corrupt if that is None."""
-    all_ = list(rows)
-    with suppress(Corrupt):
-        return tuple(map(read, all_))
-    found = []
-    for row in all_:
-        try:
-            found.append(read(row))
-        except Corrupt as error:
-            if tx.corrupt_rows is None:
-                raise
-            tx.corrupt_rows[error.ref] = None
-    return tuple(found)
 
 
 def list_pending_jobs(tx: Tx) -> tuple[AnyResource, ...]:
@@ -268,9 +254,7 @@ def repair_rows(tx: Tx, ref: Ref) -> None:
         if checksum(row._mapping) != row.checksum:
             values = _salvaged(tx, row)
             values["checksum"] = checksum({**values, "generation": row.generation})
-            tx.write(_update, {**values, "b_uid": row.uid})
-            if tx.kept is not None:
-                tx.kept.remove(Ref(row.kind, row.name, row.project))
+            tx.write(update(resources).where(resources.c.uid == row.uid).values(values))
 
 
 def _salvaged(tx: Tx, row: Any) -> dict[str, Any]:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import partial
-from typing import Any
 
-from sqlalchemy import bindparam, delete, exists, func, insert, select, update
+from sqlalchemy import bindparam, exists, func, select
 
 from rmctl.resources import conditions, registry
 from rmctl.resources.canonical_json import Document, canonical
@@ -15,8 +13,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Kept, Spec, Status
-from rmctl.store import changes, events, queue, resource_rows, write_hooks
-from rmctl.store.db.read_ahead import ReadSet
+from rmctl.store import changes, events, queue, write_hooks
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import resources as table
@@ -26,30 +23,21 @@ from rmctl.store.draft import with_drafted
 from rmctl.store.errors import AlreadyExists, BeingDeleted, Conflict, NotFound
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from rmctl.store.resource_rows import (
+    RESOURCES,
     AnyResource,
     Texts,
     change_of,
     changed,
     initial_status,
     parse_status,
-    resource_of,
-    row_of,
     status_text,
     texts_of,
     with_texts,
 )
-from rmctl.store.specs import generations, labels
+from rmctl.store.specs import generations
 
-_by_ref = prepared(
-    select(table).where(
-        table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n")
-    ),
-    batchable=True,
-)
-_by_uid = prepared(select(table).where(table.c.uid == bindparam("u")))
-_owned = prepared(select(table).where(table.c.owner == bindparam("o")).order_by(table.c.kind, table.c.name))
 _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.project, table.c.name)
-_all_of_kind = prepared(_all)
+_all_of_kind = prepared(_all, key=["kind"])
 _all_in_project = prepared(_all.where(table.c.project == bindparam("p")))
 _pending = prepared(
     _all.where(
@@ -57,16 +45,10 @@ _pending = prepared(
         func.json_extract(table.c.spec, "$.pool") == bindparam("pool"),
     )
 )
-_insert = prepared(insert(table))
-_update = prepared(
-    update(table).where(table.c.uid == bindparam("b_uid"), table.c.resource_version == bindparam("b_version"))
-)
 _ref_by_uid = prepared(
     select(table.c.kind, table.c.name, table.c.project, table.c.deletion_timestamp).where(table.c.uid == bindparam("u"))
 )
 _version = prepared(select(table.c.resource_version).where(table.c.uid == bindparam("u")))
-_delete = prepared(delete(table).where(table.c.uid == bindparam("u")))
-_labelled = prepared(labels.select_labelled(table))
 _has_children = prepared(select(exists().where(table.c.owner == bindparam("o"))))
 _has_active_runs = prepared(
     select(exists().where(runs_table.c.uid == bindparam("u"), runs_table.c.completed_at.is_(None)))
@@ -77,39 +59,11 @@ _has_open_effects = prepared(
 KEY_PREFIX = "x-"
 """Names of resources whose key is not a valid name begin like this."""
 
-
-def find(tx: Tx, ref: Ref) -> AnyResource | None:
-    kept = tx.kept
-    known = None if kept is None else kept.find(ref)
-    if known is not None or (kept is not None and kept.is_missing(ref)):
-        return known
-    row = tx.lookup(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}, ref).first()
-    if row is not None:
-        return _read(tx, row)
-    if kept is not None:
-        kept.miss(ref)
-    return None
-
-
-def expect_find(expected: ReadSet, ref: Ref) -> None:
-    expected.add(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}, ref)
-
-
-def _read(tx: Tx, row: Any) -> AnyResource:
-    """The resource of a row; in a write the kept one, if it is the same. Raises Corrupt."""
-    if tx.kept is None:
-        return resource_of(row)
-    known = tx.kept.by_uid(row.uid)
-    if known is None or known.resource_version != row.resource_version:
-        known = resource_of(row, None if tx.read_ahead is None else tx.read_ahead.resources.get(row.uid))
-        tx.kept.read(known)
-    return known
-
-
-def contains(tx: Tx, ref: Ref) -> bool:
-    if tx.kept is not None and tx.kept.find(ref) is not None:
-        return True
-    return tx.lookup(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}, ref).first() is not None
+find = RESOURCES.find
+by_uid = RESOURCES.by_uid
+contains = RESOURCES.contains
+children = RESOURCES.children
+stored_kinds = RESOURCES.kinds
 
 
 def get(tx: Tx, ref: Ref) -> AnyResource:
@@ -121,61 +75,21 @@ def get(tx: Tx, ref: Ref) -> AnyResource:
     return found
 
 
-def by_uid(tx: Tx, uid: str) -> AnyResource | None:
-    known = None if tx.kept is None else tx.kept.by_uid(uid)
-    if known is not None:
-        return known
-    row = tx.lookup(_by_uid, {"u": uid}, uid).first()
-    return None if row is None else _read(tx, row)
-
-
 def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource, ...]:
     """The resources of a kind by project and name, in one project or in all."""
-    rows = (
-        tx.lookup(_all_of_kind, {"k": kind}, kind)
-        if project is None
-        else tx.execute(_all_in_project, {"k": kind, "p": project})
-    )
-    stored = resource_rows.read_rows(tx, rows, partial(_read, tx))
+    rows = tx.execute(_all_of_kind if project is None else _all_in_project, {"k": kind, "p": project})
+    stored = RESOURCES.load_all(tx, rows)
     return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))
 
 
 def pending_jobs(tx: Tx, pool: str) -> tuple[AnyResource, ...]:
     """The jobs of a pool that have no place, by project and name, without reading all others."""
-    return resource_rows.read_rows(tx, tx.execute(_pending, {"k": "job", "pool": pool}), partial(_read, tx))
-
-
-def children(tx: Tx, uid: str) -> tuple[AnyResource, ...]:
-    known = _kept_all(tx, "owned", uid)
-    if known is None:
-        known = tuple(_read(tx, row) for row in tx.lookup(_owned, {"o": uid}, uid))
-        tx.keep("owned", uid, tuple(one.ref for one in known))
-    return known
-
-
-def _kept_all(tx: Tx, list_: str, owner: str) -> tuple[AnyResource, ...] | None:
-    """The resources of a cached list of refs. None unless all of them are kept."""
-    refs = tx.known(list_, owner)
-    if refs is None or tx.kept is None:
-        return None
-    found = tuple(one for ref in refs if (one := tx.kept.find(ref)) is not None)
-    return found if len(found) == len(refs) else None
+    return RESOURCES.load_all(tx, tx.execute(_pending, {"k": "job", "pool": pool}))
 
 
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[AnyResource, ...]:
     """Resources of a kind with this label, by name."""
-    if tx.kept is not None:
-        if tx.kept.kinds is None:
-            tx.kept.kinds = set(stored_kinds(tx))
-        if kind not in tx.kept.kinds:
-            return ()
-    name = labels.list_name(kind, key, value)
-    found = _kept_all(tx, "labelled", name)
-    if found is None:
-        rows = tx.execute(_labelled, {"k": kind, "l": key, "v": value}).all()
-        found = resource_rows.read_rows(tx, rows, partial(_read, tx))
-        if len(found) == len(rows):
-            tx.keep("labelled", name, tuple(one.ref for one in found))
+    found = RESOURCES.labelled(tx, kind, key, value)
     found = with_drafted(tx, kind, found, lambda resource: resource.labels.get(key) == value)
     return tuple(r for r in found if project is None or r.project == project)
 
@@ -219,49 +133,15 @@ def create(
         texts=Texts(document, canonical(document), status, text),
     )
     new = _with_revision(tx, "ADDED", new)
-    tx.defer(
-        _insert,
-        {
-            **row_of(new),
-            "uid": new.uid,
-            "kind": ref.kind,
-            "project": ref.project,
-            "name": ref.name,
-            "owner": owner,
-            "created_at": tx.now,
-        },
-        *_keys(new),
-    )
-    _keep(tx, new)
     if uid is None:
-        _know_new(tx, new.uid)
-    if owner is not None:
-        _list_too(tx, "owned", owner, ref)
-    _replace_labels(tx, new, {})
+        RESOURCES.expect_new(tx, new.uid)
+    RESOURCES.insert(tx, new)
     events.add_new(tx, ref, new.uid, Event("ResourceCreated", "created"))
     write_hooks.after_write(tx, new)
     tx.notify(ResourceWritten(new))
     queue.expect_new(tx, ref)
     queue.enqueue_applied(tx, ref)
     return new
-
-
-def _keys(resource: AnyResource) -> tuple[Ref | str | None, ...]:
-    """Those by which its row is looked up."""
-    return resource.ref, resource.ref.kind, resource.uid, resource.owner
-
-
-def _know_new(tx: Tx, uid: str) -> None:
-    """Nothing belongs to a new resource yet."""
-    for list_ in ("owned", "allocations", "instances", "effects", "events"):
-        tx.keep(list_, uid, ())
-
-
-def _list_too(tx: Tx, list_: str, owner: str, ref: Ref) -> None:
-    """Add a new resource to a cached list, which is in the order of the query."""
-    known = tx.known(list_, owner)
-    if known is not None:
-        tx.keep(list_, owner, tuple(sorted((*known, ref), key=lambda one: (one.kind, one.name, one.project))))
 
 
 def replace(
@@ -304,12 +184,9 @@ def replace(
 
 def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
     """Do the rest of `create` or `replace`, for a resource without an owner whose rows were replayed from a draft."""
-    _keep(tx, stored)
+    RESOURCES.adopt(tx, stored, old)
     if old is None:
-        _know_new(tx, stored.uid)
-        tx.forget("events", stored.uid)
         queue.expect_new(tx, stored.ref)
-    _update_label_lists(tx, stored, {} if old is None else old.labels)
     if old is None or stored.generation != old.generation:
         write_hooks.after_write(tx, stored)
     tx.notify(ResourceWritten(stored, old))
@@ -343,7 +220,7 @@ def replace_status(
     if write_hooks.has_moved(resource, stored) and labelled(tx, "job", USES_OTHERS, "true"):
         write_hooks.wake_users(tx, stored)
     if resource.owner is not None:
-        owner = None if tx.kept is None else tx.kept.by_uid(resource.owner)
+        owner = RESOURCES.peek(tx, resource.owner)
         if owner is None or write_hooks.concerns_owner(owner, resource, stored):
             wake(tx, resource.owner, write_hooks.patience_of(owner))
     return stored
@@ -367,8 +244,7 @@ def _allowed_finalizers(resource: AnyResource, finalizers: tuple[str, ...]) -> t
 
 def check(tx: Tx, resource: AnyResource) -> None:
     """Raises Conflict if the resource has changed since it was read."""
-    known = None if tx.kept is None else tx.kept.by_uid(resource.uid)
-    if known is resource:
+    if RESOURCES.peek(tx, resource.uid) is resource:
         return
     found = tx.execute(_version, {"u": resource.uid}).scalar_one_or_none()
     if found != resource.resource_version:
@@ -377,11 +253,8 @@ def check(tx: Tx, resource: AnyResource) -> None:
 
 def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
     stored = _with_revision(tx, "MODIFIED", with_texts(new))
-    values = {**row_of(stored), "b_uid": old.uid, "b_version": old.resource_version}
-    if not tx.defer(_update, values, *_keys(old), certain=tx.kept is not None and tx.kept.find(old.ref) is old):
+    if not RESOURCES.update(tx, old, stored):
         check(tx, old)
-    _keep(tx, stored)
-    _replace_labels(tx, stored, old.labels)
     if stored.generation != old.generation:
         generations.close(tx, old)
         write_hooks.after_write(tx, stored)
@@ -397,29 +270,9 @@ def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource) -> AnyRe
     return changed(new, resource_version=revision, status=status, texts=Texts(document, spec, status, text))
 
 
-def _keep(tx: Tx, resource: AnyResource) -> None:
-    if tx.kept is not None:
-        tx.kept.write(resource)
-
-
-def _replace_labels(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
-    if resource.labels is not before and dict(resource.labels) != dict(before):
-        labels.replace(tx, resource.uid, resource.ref.kind, resource.labels, before)
-        _update_label_lists(tx, resource, before)
-
-
-def _update_label_lists(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
-    for key, value in {*resource.labels.items(), *before.items()}:
-        name = labels.list_name(resource.ref.kind, key, value)
-        if before:
-            tx.forget("labelled", name)
-        else:
-            _list_too(tx, "labelled", name, resource.ref)
-
-
 def wake(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
     """Wake the key of a resource in some seconds, if it exists. Returns whether the resource is being deleted."""
-    known = None if tx.kept is None else tx.kept.by_uid(uid)
+    known = RESOURCES.peek(tx, uid)
     if known is not None:
         queue.enqueue(tx, known.ref, tx.now + seconds)
         return known.deleting
@@ -466,12 +319,7 @@ def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
     if tx.execute(_has_active_runs, {"u": resource.uid}).scalar_one():
         return False
     generations.keep_deleted(tx, resource)
-    tx.write(_delete, {"u": resource.uid})
-    tx.forget("owned", resource.owner or "")
-    for key, value in resource.labels.items():
-        tx.forget("labelled", labels.list_name(resource.ref.kind, key, value))
-    if tx.kept is not None:
-        tx.kept.remove(resource.ref)
+    RESOURCES.delete(tx, resource)
     write_hooks.after_delete(tx, resource)
     queue.remove(tx, resource.ref)
     revision = changes.append(tx, "DELETED", resource.ref, resource.uid, change_of(tx, with_texts(resource)))
@@ -496,8 +344,3 @@ def keys_of(tx: Tx, refs: Iterable[Ref]) -> dict[Ref, str]:
     candidates = {ref for ref in refs if ref.name.startswith(KEY_PREFIX) and ref.kind not in BUILT_IN}
     found = {ref: find(tx, ref) for ref in candidates}
     return {ref: resource.key for ref, resource in found.items() if resource is not None and resource.key != ref.name}
-
-
-def stored_kinds(tx: Tx) -> tuple[str, ...]:
-    """The kinds of all stored resources, by name."""
-    return tuple(row.kind for row in tx.execute(select(table.c.kind).distinct().order_by(table.c.kind)))

@@ -22,16 +22,15 @@ from rmctl.resources.resource import Resource
 from rmctl.store import catalogs, nodes, queue, template_users
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger, move_slots
+from rmctl.store.db.cached_resources import BY_LABEL
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import machines, sold_out
 from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.specs import labels
 
 _forget_machine = prepared(delete(machines).where(machines.c.node == bindparam("n")))
 _ask_again = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
 """A changed pool may order machines that its cloud has refused to it as it was."""
-_labelled = prepared(labels.select_labelled(table))
 _services = prepared(select(table).where(table.c.kind == "node-service").order_by(table.c.name))
 GATHER_SECONDS = 0.2
 
@@ -92,7 +91,7 @@ def wake_users(tx: Tx, job: Resource[Any, Any]) -> None:
     key = job_key(job.name)
     if key is None:
         return
-    users = tx.execute(_labelled, {"k": "job", "l": uses_label(key.bundle), "v": "true"}).all()
+    users = tx.execute(BY_LABEL, {"k": "job", "l": uses_label(key.bundle), "v": "true"}).all()
     names = {(one.project, user.bundle) for one in users if (user := job_key(one.name)) is not None}
     for project, bundle in sorted(names):
         if project == job.project:
@@ -180,7 +179,7 @@ def after_delete(tx: Tx, resource: Resource[Any, Any]) -> None:
         case "job":
             nodes.drop_instances(tx, resource.uid)
             move_slots.free(tx, resource.uid)
-            for migration in tx.execute(_labelled, {"k": "migration", "l": JOB_UID_LABEL, "v": resource.uid}).all():
+            for migration in tx.execute(BY_LABEL, {"k": "migration", "l": JOB_UID_LABEL, "v": resource.uid}).all():
                 queue.enqueue(tx, Ref("migration", migration.name, migration.project))
         case "reservation":
             for allocation in ledger.list_allocations(tx, uid=resource.uid):

@@ -12,9 +12,9 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity import device_bookings, placement_log, windows
 from rmctl.store.capacity.allocation_rows import allocation_of, allocation_values
+from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import (
-    TIMED,
     allocations,
     labels,
     node_blocks,
@@ -26,6 +26,7 @@ from rmctl.store.db.tables import (
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 from rmctl.store.notifications import BlocksChanged, Released, Reserved, RoomSet
+from rmctl.store.resource_rows import RESOURCES
 
 BLOCK_ORDER = ("unreachable", "no inventory", "terminating", "draining", "unhealthy", "not ready", "cordoned")
 DRAINING = "draining"
@@ -35,10 +36,9 @@ UNUSABLE = ("unreachable", "no inventory", "terminating", "not ready")
 _by_id = prepared(select(allocations).where(allocations.c.id == bindparam("i")))
 _list = select(allocations).order_by(allocations.c.id)
 _listed = prepared(_list)
-_listed_of = prepared(_list.where(allocations.c.uid == bindparam("u")))
-_listed_on = prepared(_list.where(allocations.c.node == bindparam("n")))
+_listed_on = prepared(_list.where(allocations.c.node == bindparam("n")), key=["node"])
 _insert = prepared(insert(allocations))
-_delete = prepared(delete(allocations).where(allocations.c.id == bindparam("i")))
+_delete = prepared(delete(allocations).where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("u")))
 _take = prepared(
     update(node_scalars)
     .where(
@@ -74,7 +74,6 @@ _add_rollup = prepared(
     )
 )
 _rollup = prepared(select(pool_rollup).where(pool_rollup.c.pool == bindparam("p")))
-_blocks = prepared(select(node_blocks).where(node_blocks.c.node == bindparam("n")).order_by(node_blocks.c.since))
 _barred = prepared(
     select(node_blocks.c.reason)
     .where(
@@ -134,6 +133,20 @@ class JobClaim(NamedTuple):
     """The instance that the status names."""
 
 
+class Free(NamedTuple):
+    """The unclaimed amount of one resource of a node."""
+
+    resource: str
+    amount: int
+
+
+ALLOCATIONS = CachedTable(allocations.c.uid, allocation_of, order_by=["id"])
+FREE = CachedTable(
+    node_scalars.c.node, lambda row: Free(row.resource, row.capacity - row.allocated), order_by=["resource"]
+)
+BLOCKS = CachedTable(node_blocks.c.node, lambda row: row, order_by=["since"])
+
+
 def scalars(allocation: Allocation) -> tuple[tuple[str, int], ...]:
     """The amounts of an allocation by resource, in the order in which they are claimed."""
     return (
@@ -148,7 +161,7 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
 
     Raises InsufficientCapacity, which names what the node lacks.
     """
-    known = tx.known("allocations", allocation.uid)
+    known = ALLOCATIONS.peek(tx, allocation.uid)
     found = find(tx, allocation.id) if known is None else next((a for a in known if a.id == allocation.id), None)
     if found is not None:
         if found != allocation:
@@ -165,40 +178,32 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
     if lacking is not None:
         raise InsufficientCapacity(allocation.node, f"{allocation.node} no longer has label {lacking}")
     device_bookings.book(tx, allocation)
-    _take_amounts(tx, allocation)
+    required = windows.required(tx, allocation)
+    for resource, amount in scalars(allocation):
+        if amount:
+            _take_amount(tx, allocation.node, resource, amount, required[resource])
     for port in allocation.ports:
         if tx.write(_port, {"node": allocation.node, "port": port, "allocation": allocation.id}).rowcount == 0:
             raise InsufficientCapacity(allocation.node, f"port {port} of {allocation.node} is already in use")
     values = {**allocation_values(allocation), "created_at": tx.now}
-    tx.defer(_insert, values, allocation.uid, allocation.node, TIMED if allocation.timed else None)
-    if known is not None:
-        tx.keep("allocations", allocation.uid, tuple(sorted((*known, allocation), key=_id)))
+    ALLOCATIONS.put(tx, _insert, values, allocation, {"timed": allocation.timed})
     _roll(tx, allocation.pool, {r: (0, a) for r, a in scalars(allocation) if a})
     tx.notify(Reserved(allocation, placement_log.log_claim(tx, allocation)))
     for changed in windows.extend(tx, allocation):
         tx.notify(Reserved(changed, placement_log.log_claim(tx, changed)))
 
 
-def _take_amounts(tx: Tx, allocation: Allocation) -> None:
-    """The statement has the last word, also if the amounts in memory are enough."""
-    node, extra = allocation.node, windows.required(tx, allocation)
-    free = dict(free_amounts(tx, node))
-    for resource, amount in scalars(allocation):
-        if amount:
-            values = {"n": node, "r": resource, "a": amount, "x": extra[resource]}
-            if not tx.defer(_take, values, node, certain=resource in free and extra[resource] <= free[resource]):
-                raise InsufficientCapacity(node, f"{node} has not enough free {resource}")
-            free[resource] -= amount
-    tx.keep("node_scalars", node, tuple(free.items()))
-
-
-def free_amounts(tx: Tx, node: str) -> tuple[tuple[str, int], ...]:
-    """Each resource of a node with its unclaimed amount."""
-
-    def read() -> tuple[tuple[str, int], ...]:
-        return tuple((row.resource, row.capacity - row.allocated) for row in tx.lookup(_scalars, {"n": node}, node))
-
-    return tx.cached("node_scalars", node, read)
+def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -> None:
+    """The statement checks the free amount again, even if the cached one is enough."""
+    FREE.list(tx, node)  # a cached amount lets the write be deferred
+    if not FREE.update(
+        tx,
+        _take,
+        {"n": node, "r": resource, "a": amount, "x": required},
+        where=lambda free: free.resource == resource and free.amount >= required,
+        change=lambda free: Free(resource, free.amount - amount),
+    ):
+        raise InsufficientCapacity(node, f"{node} has not enough free {resource}")
 
 
 def _in_leased_node(tx: Tx, allocation: Allocation) -> bool:
@@ -218,7 +223,7 @@ def release(tx: Tx, allocation_id: str) -> Allocation | None:
         if amount:
             tx.write(_give, {"n": found.node, "r": resource, "a": amount})
     tx.write(_free_ports, {"i": found.id})
-    tx.write(_delete, {"i": found.id}, owner=found.uid)
+    tx.write(_delete, {"i": found.id, "u": found.uid})
     _roll(tx, found.pool, {r: (0, -a) for r, a in scalars(found) if a})
     tx.notify(Released(found, placement_log.log_release(tx, found.id)))
     return found
@@ -244,9 +249,9 @@ def list_allocations(
 ) -> tuple[Allocation, ...]:
     """Allocations of a resource, of a node, of a pool or of all, by id."""
     if uid is not None:
-        found = _list_of(tx, uid)
+        found = ALLOCATIONS.list(tx, uid)
     else:
-        rows = tx.execute(_listed) if node is None else tx.lookup(_listed_on, {"n": node}, node)
+        rows = tx.execute(_listed) if node is None else tx.execute(_listed_on, {"n": node})
         found = tuple(map(allocation_of, rows))
     return tuple(a for a in found if pool in (None, a.pool) and node in (None, a.node))
 
@@ -254,14 +259,6 @@ def list_allocations(
 def list_job_claims(tx: Tx, node: str) -> list[JobClaim]:
     """Those on a node, without parsing their jobs."""
     return list(map(JobClaim._make, tx.execute(_job_claims, {"n": node})))
-
-
-def _list_of(tx: Tx, uid: str) -> tuple[Allocation, ...]:
-    return tx.cached("allocations", uid, lambda: tuple(map(allocation_of, tx.lookup(_listed_of, {"u": uid}, uid))))
-
-
-def _id(allocation: Allocation) -> str:
-    return allocation.id
 
 
 def set_room(tx: Tx, node: str, pool: str, room: dict[str, tuple[int, int]]) -> None:
@@ -304,14 +301,14 @@ def unblock(tx: Tx, node: str, reason: str, cause: str = "") -> None:
 
 def blocks(tx: Tx, node: str) -> tuple[str, ...]:
     """The reasons why a node takes no new allocations, each once, in their fixed order."""
-    reasons = {row.reason for row in tx.execute(_blocks, {"n": node})}
+    reasons = {row.reason for row in BLOCKS.list(tx, node)}
     known = [reason for reason in BLOCK_ORDER if reason in reasons]
     return (*known, *sorted(reasons - set(known)))
 
 
 def block_rows(tx: Tx, node: str) -> tuple[Row[Any], ...]:
     """The reason, cause and start of each block of a node."""
-    return tx.cached("node_blocks", node, lambda: tuple(tx.execute(_blocks, {"n": node})))
+    return BLOCKS.list(tx, node)
 
 
 def rollup(tx: Tx, pool: str) -> dict[str, tuple[int, int]]:
@@ -342,7 +339,7 @@ def all_blocks(tx: Tx) -> dict[str, tuple[str, ...]]:
 
 def missing_label(tx: Tx, node: str, required: Mapping[str, str]) -> str | None:
     """The first label that a node lacks, or has with another value, as `KEY` or `KEY=VALUE`."""
-    known = None if tx.kept is None else tx.kept.find(Ref("node", node))
+    known = RESOURCES.peek(tx, Ref("node", node))
     for key, value in required.items():
         found = known.labels.get(key) if known else tx.execute(_value, {"n": node, "k": key}).scalar_one_or_none()
         if found is None or value not in (ANY_VALUE, found):

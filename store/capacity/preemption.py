@@ -21,7 +21,9 @@ _users = prepared(
     .order_by(allocations.c.id)
 )
 _change = prepared(
-    update(allocations).where(allocations.c.id == bindparam("i")).values(ends_at=bindparam("e"), inside=bindparam("u"))
+    update(allocations)
+    .where(allocations.c.id == bindparam("i"), allocations.c.uid == bindparam("o"))
+    .values(ends_at=bindparam("e"), inside=bindparam("u"))
 )
 _book_until = prepared(
     update(device_bookings).where(device_bookings.c.allocation == bindparam("a")).values(ends_at=bindparam("e"))
@@ -60,7 +62,7 @@ def _lasts_beyond(claim: Allocation, at: float) -> bool:
 
 
 def _store(tx: Tx, claim: Allocation) -> None:
-    tx.write(_change, {"i": claim.id, "e": claim.ends_at, "u": claim.inside}, owner=claim.uid)
+    tx.write(_change, {"i": claim.id, "e": claim.ends_at, "u": claim.inside, "o": claim.uid})
     if claim.devices:
         tx.write(_book_until, {"a": claim.id, "e": claim.ends_at})
     tx.notify(Reserved(claim, placement_log.log_claim(tx, claim)))

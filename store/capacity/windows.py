@@ -22,7 +22,9 @@ _of = ("uid", "kind", "inside", "starts_at", "ends_at")
 _timed = prepared(
     select(*(allocations.c[name] for name in (*_of, *AMOUNTS.values())))
     .where(allocations.c.node == bindparam("n"), text(f"({TIMED})"))
-    .order_by(allocations.c.id)
+    .order_by(allocations.c.id),
+    key=["node"],
+    tags={"timed": True},
 )
 _joined = device_bookings.outerjoin(allocations, allocations.c.id == device_bookings.c.allocation)
 _booked = prepared(
@@ -53,7 +55,7 @@ def required(tx: Tx, allocation: Allocation) -> dict[str, int]:
     That is its own amount, less the claims of others that do not overlap with it or share its reservation.
     """
     start, end, at_once = window(allocation, tx.now)
-    rows = tx.lookup(_timed, {"n": allocation.node}, TIMED).all()
+    rows = tx.execute(_timed, {"n": allocation.node}).all()
     found = {}
     for resource, column in AMOUNTS.items():
         amount: int = getattr(allocation, column)

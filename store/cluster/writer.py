@@ -22,7 +22,7 @@ from typing import Any
 from rmctl.store.cluster import commits, note_texts
 from rmctl.store.cluster.commits import Position
 from rmctl.store.cluster.health import Health
-from rmctl.store.db.kept import Kept
+from rmctl.store.db.cache import Cache
 from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
 from rmctl.store.db.writer import Batch, Listener, Request, Writer
 from rmctl.store.environment import Environment
@@ -161,7 +161,7 @@ class SharedWriter(Writer):
             raise TransactionLost from error
         notes = [note for text in texts for note in note_texts.decode(text)]
         if newest != self._read:
-            self._read, self._kept = newest, Kept()
+            self._read, self._cache = newest, Cache()
             self._foreign += notes
         if self._followed:
             self._reload_followers()
@@ -226,7 +226,7 @@ class SharedWriter(Writer):
     def _roll_back(self) -> None:
         """Followers that have seen undone writes are reloaded by the next transaction or snapshot."""
         self._connection.rollback()
-        self._kept.undo()
+        self._cache.undo()
         with suppress(*self._connection.errors):
             self._flush_foreign()
 
@@ -241,7 +241,7 @@ class SharedWriter(Writer):
 
     def _forget_foreign(self) -> None:
         """The database may have lost commits that were read and not flushed."""
-        self._read, self._foreign, self._kept, self._followed = self.published, [], Kept(), True
+        self._read, self._foreign, self._cache, self._followed = self.published, [], Cache(), True
 
     def _publish_foreign(self) -> None:
         notes, self._foreign, self.published = self._foreign, [], self._read

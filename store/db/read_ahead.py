@@ -7,17 +7,17 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.resources.resource import Resource
-from rmctl.store.db.statements import LOOKUPS_PER_QUERY, Statement
+from rmctl.store.db.scopes import Scope
+from rmctl.store.db.statements import ANY_KEY, LOOKUPS_PER_QUERY, Statement
 
 Values = tuple[Any, ...]
 
 
 class Lookup(NamedTuple):
-    """The arguments of `Tx.lookup`. The `values` of its parameters identify it among those of its query."""
+    """One execution of a batchable query. The `values` of its parameters identify it among those of the query."""
 
     parameters: dict[str, Any]
     values: Values
-    key: Hashable
 
 
 Fetch = Callable[[Statement, Sequence[Lookup]], Sequence[Iterable[Any]]]
@@ -32,10 +32,10 @@ class ReadSet:
         self.resources: dict[str, Resource[Any, Any]] = {}
         """By uid. Their specs and statuses need no parsing if the stored text is still the same."""
 
-    def add(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> None:
+    def add(self, query: Statement, parameters: dict[str, Any]) -> None:
         lookups, values = self.lookups[query], tuple(parameters.values())
         if self.positions[query].setdefault(values, len(lookups)) == len(lookups):
-            lookups.append(Lookup(parameters, values, key))
+            lookups.append(Lookup(parameters, values))
 
 
 class FetchedRows(list[Any]):
@@ -63,9 +63,9 @@ class ReadAhead:
         self._readers: defaultdict[str, set[Statement]] = defaultdict(set)
         """By table, the queries that read it."""
 
-    def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable, fetch: Fetch) -> FetchedRows:
+    def lookup(self, query: Statement, parameters: dict[str, Any], fetch: Fetch) -> FetchedRows:
         values, results = tuple(parameters.values()), self._results[query]
-        known = results.get(key)
+        known = results.get(_key(query, parameters))
         if known is not None and known[0] == values:
             return known[1]
         position = self._expected.positions[query].get(values, -1)
@@ -74,18 +74,25 @@ class ReadAhead:
             self._fetched.add((query, number))
             batch = self._expected.lookups[query][position : (number + 1) * LOOKUPS_PER_QUERY]
         else:
-            batch = [Lookup(parameters, values, key)]
+            batch = [Lookup(parameters, values)]
         for table in query.reads():
             self._readers[table].add(query)
         fetched = list(map(FetchedRows, fetch(query, batch)))
-        results.update((lookup.key, (lookup.values, rows)) for lookup, rows in zip(batch, fetched, strict=True))
+        for lookup, rows in zip(batch, fetched, strict=True):
+            results[_key(query, lookup.parameters)] = lookup.values, rows
         return fetched[0]
 
-    def invalidate(self, table: str, keys: Iterable[Hashable]) -> None:
+    def invalidate(self, table: str, scope: Scope) -> None:
         for query in self._readers.get(table, ()):
-            results = self._results[query]
-            for key in keys:
-                results.pop(key, None)
+            key = query.key_of(scope)
+            if key is ANY_KEY:
+                self._results[query].clear()
+            else:
+                self._results[query].pop(key, None)
 
     def clear(self) -> None:
         self._results.clear()
+
+
+def _key(query: Statement, parameters: dict[str, Any]) -> Hashable:
+    return query.key_of(query.scope(parameters))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict, namedtuple
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import chain, groupby
 from operator import itemgetter
@@ -15,6 +15,8 @@ from sqlalchemy.sql import ClauseElement
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.visitors import iterate
 
+from rmctl.store.db.scopes import Scope, pinned_columns, scope_reader
+
 Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
 """From named values to the arguments of the driver, in the order of the placeholders."""
@@ -23,6 +25,8 @@ ROWS_AT_ONCE = (32, 8)
 LOOKUPS_PER_QUERY = 32
 INSERT = re.compile(r"(INSERT INTO \w+ \([^()]*\) VALUES )(\([^()]*\))( ON CONFLICT [^?%]*)?")
 """An insert whose parameters are all in its row."""
+ANY_KEY, NO_KEY = object(), object()
+"""The results of `Statement.key_of` for a write that may affect every result of a query, and none of them."""
 
 
 class Rows:
@@ -65,10 +69,28 @@ class Statement:
     all columns are texts and numbers, which the driver returns as they are.
     """
 
-    __slots__ = ("_forms", "_make", "_reads", "batchable", "element", "single_row", "table")
+    __slots__ = ("_forms", "_key", "_make", "_reads", "_tags", "batchable", "element", "scope", "single_row", "table")
 
-    def __init__(self, element: ClauseElement, *, batchable: bool = False, single_row: bool = True) -> None:
+    def __init__(
+        self,
+        element: ClauseElement,
+        *,
+        key: Sequence[str] = (),
+        tags: Scope | None = None,
+        batchable: bool = False,
+        single_row: bool = True,
+    ) -> None:
+        """A query with `key` columns does not flush deferred rows that have other values in them, or other `tags`.
+
+        Raises ValueError if the query could return such a row, because it does not filter by its key.
+        """
+        if key and (unpinned := set(key) - set(pinned_columns(element))):
+            raise ValueError(f"the query does not filter by its key columns {sorted(unpinned)}")
+        assert key or not batchable, "read-ahead results are invalidated by key"
         self.element = element
+        self.scope = scope_reader(element) if key or element.is_dml else lambda _values: {}
+        self._key = itemgetter(*key) if key else lambda _scope: ANY_KEY
+        self._tags = tuple((tags or {}).items())
         self.batchable = batchable
         """Whether the query may be read ahead with `run_each`, which does not keep the order of its rows."""
         self.single_row = single_row
@@ -84,6 +106,17 @@ class Statement:
         if self._reads is None:
             self._reads = frozenset(one.name for one in iterate(self.element) if isinstance(one, TableClause))
         return self._reads
+
+    def key_of(self, scope: Scope) -> Hashable:
+        """The value of this query's key in a scope, or ANY_KEY or NO_KEY."""
+        for tag, value in self._tags:
+            if scope.get(tag, value) != value:
+                return NO_KEY
+        try:
+            key: Hashable = self._key(scope)
+        except KeyError:
+            return ANY_KEY
+        return key
 
     def run_all(self, connection: Any, dialect: Dialect, rows: Sequence[Values]) -> int:
         """Run a write for each of the values, which may name different columns. Returns how many rows it changed."""
@@ -142,9 +175,8 @@ class Statement:
         return form
 
 
-def prepared(element: ClauseElement, *, batchable: bool = False, single_row: bool = True) -> Statement:
-    """Call it once, at import, for a statement that a function runs often."""
-    return Statement(element, batchable=batchable, single_row=single_row)
+prepared = Statement
+"""Call it once, at import, for a statement that a function runs often."""
 
 
 @cache

@@ -11,11 +11,11 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.sql import Executable
 
 from rmctl.resources.names import Ref
-from rmctl.store.db.cached_rows import OWNERS
-from rmctl.store.db.kept import Kept
+from rmctl.store.db.cache import NO_CACHE, Cache
 from rmctl.store.db.read_ahead import Lookup, ReadAhead
+from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import Statement
-from rmctl.store.db.tables import resources
+from rmctl.store.db.tables import labels, resources
 from rmctl.store.db.write_buffer import WriteBuffer
 from rmctl.store.errors import Failed, Full, ReadOnly, TransactionLost
 
@@ -92,9 +92,9 @@ class Tx:
         "_followed",
         "_pinned",
         "buffer",
+        "cache",
         "connection",
         "corrupt_rows",
-        "kept",
         "new_uuid",
         "notes",
         "now",
@@ -111,9 +111,9 @@ class Tx:
         writable: bool,
         new_uuid: Any = None,
         follow: Follow = lambda _notes: None,
-        kept: Kept | None = None,
+        cache: Cache = NO_CACHE,
     ) -> None:
-        self.kept = kept
+        self.cache = cache
         self._pinned = pinned
         self._follow = follow
         self._followed = 0
@@ -143,42 +143,37 @@ class Tx:
 
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
         """Rows of a prepared statement, or the result of a SQLAlchemy statement."""
-        if isinstance(statement, Statement):
-            self.buffer.flush_for(statement)
-            return statement.run(self._driver, self._dialect, parameters)
-        self.buffer.flush()
-        return self.connection.execute(statement, parameters)
+        if not isinstance(statement, Statement):
+            self.buffer.flush()
+            return self.connection.execute(statement, parameters)
+        if statement.batchable and self.read_ahead is not None and isinstance(parameters, dict):
+            return self.read_ahead.lookup(statement, parameters, self._execute_each)
+        self.buffer.flush_for(statement, parameters)
+        return statement.run(self._driver, self._dialect, parameters)
 
-    def lookup(self, query: Statement, parameters: dict[str, Any], key: Hashable) -> Any:
-        """Like `execute`, for a query that finds no deferred row unless `defer` has got this key with it."""
-        if self.read_ahead is not None and query.batchable:
-            return self.read_ahead.lookup(query, parameters, key, self._lookup_each)
-        self.buffer.flush_for(query, key)
-        return query.run(self._driver, self._dialect, parameters)
-
-    def _lookup_each(self, query: Statement, lookups: Sequence[Lookup]) -> list[list[Any]]:
+    def _execute_each(self, query: Statement, lookups: Sequence[Lookup]) -> list[list[Any]]:
         for lookup in lookups:
-            self.buffer.flush_for(query, lookup.key)
+            self.buffer.flush_for(query, lookup.parameters)
         return query.run_each(self._driver, self._dialect, [lookup.parameters for lookup in lookups])
 
-    def defer(self, statement: Statement, values: dict[str, Any], *keys: Hashable, certain: bool = True) -> bool:
-        """Write one row, together with others if it is `certain` that the statement changes it.
+    def defer(
+        self, statement: Statement, values: dict[str, Any], about: Scope | None = None, *, certain: bool = True
+    ) -> bool:
+        """Write one row, in a later batch if the statement is `certain` to change it. Returns whether it does.
 
-        Returns whether it does. `keys` are all that `lookup` may name to find the row. The first is the owner of the
-        cached rows that change.
+        `about` adds tags, and columns that the statement does not name, to its scope. It only saves flushes.
         """
-        owner = str(keys[0]) if statement.table in OWNERS else None
         if not (certain and self.writable and self.buffer.deferring):
-            return bool(self.write(statement, values, owner).rowcount)
-        self.buffer.add(statement, values, keys)
+            return bool(self.write(statement, values).rowcount)
+        scope = statement.scope(values) if about is None else {**about, **statement.scope(values)}
+        self.buffer.add(statement, values, scope)
+        self.cache.invalidate(statement.table, scope)
         if self.read_ahead is not None:
-            self.read_ahead.invalidate(statement.table, keys)
-        if owner is not None and self.kept is not None:
-            self.kept.rows.drop(statement.table, owner)
+            self.read_ahead.invalidate(statement.table, scope)
         return True
 
-    def write(self, statement: Statement | Executable, parameters: Parameters = None, owner: str | None = None) -> Any:
-        """Like `execute`. Raises ReadOnly in a snapshot. `owner` names the cached rows that change."""
+    def write(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
+        """Like `execute`, and evicts the cached rows that the statement may change. Raises ReadOnly in a snapshot."""
         if not self.writable:
             raise ReadOnly
         if self.read_ahead is not None:
@@ -186,39 +181,16 @@ class Tx:
         if isinstance(statement, Statement):
             self.buffer.flush()
             done = statement.run(self._driver, self._dialect, parameters)
-            if self.kept is not None and statement.table in OWNERS and done.rowcount:
-                self.kept.rows.written(statement.table, parameters, owner)
+            if done.rowcount:
+                for values in (parameters,) if isinstance(parameters, dict) else parameters or ({},):
+                    self.cache.invalidate(statement.table, statement.scope(values))
             return done
-        if self.kept is not None:
-            table = getattr(statement, "table", None)
-            if table is None or table is resources:
-                self.kept.clear()
-            else:
-                self.kept.rows.drop_all(table.name)
+        table = getattr(statement, "table", None)
+        if table is None or table is resources or table is labels:
+            self.cache.clear()
+        else:
+            self.cache.invalidate(table.name, {})
         return self.execute(statement, parameters)
-
-    def cached(self, table: str, owner: str, read: Callable[[], T]) -> T:
-        """The rows of a table that belong to an owner. In a write they are read once, and kept."""
-        if self.kept is None:
-            return read()
-        rows: T | None = self.kept.rows.find(table, owner)
-        if rows is None:
-            rows = read()
-            self.kept.rows.put(table, owner, rows)
-        return rows
-
-    def known(self, table: str, owner: str) -> Any:
-        """The cached rows, or None if they have not been read."""
-        return None if self.kept is None else self.kept.rows.find(table, owner)
-
-    def forget(self, table: str, owner: str) -> None:
-        if self.kept is not None:
-            self.kept.rows.drop(table, owner)
-
-    def keep(self, table: str, owner: str, rows: object) -> None:
-        """Set the rows that `cached` returns, after a write that has changed them to these."""
-        if self.kept is not None:
-            self.kept.rows.put(table, owner, rows)
 
     def notify(self, value: object) -> None:
         self.notes.append(value)
@@ -228,12 +200,12 @@ class Tx:
 
         Raises TransactionLost if the database gave up the whole transaction.
         """
-        kept = self.kept
+        cache = self.cache
         self.scratch.clear()
         if self.read_ahead is not None:
             self.read_ahead.clear()
-        part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, kept=kept)
-        mark = (0, 0, 0) if kept is None else kept.mark()
+        part = Tx(self._pinned, self.now, writable=True, new_uuid=self.new_uuid, follow=self._follow, cache=cache)
+        mark = cache.mark()
         self._change_part(self.buffer.begin_part)
         try:
             result = fn(part)
@@ -247,8 +219,7 @@ class Tx:
             if not self._pinned.in_transaction:
                 raise TransactionLost from translated
             self._change_part(self.buffer.undo_part)
-            if kept is not None:
-                kept.undo(mark)
+            cache.undo(mark)
             if translated is error:
                 raise
             raise translated from error

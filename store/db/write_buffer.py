@@ -21,14 +21,15 @@ from typing import Any, Protocol
 
 from sqlalchemy import Dialect
 
-from rmctl.store.db.statements import Statement, Values
+from rmctl.store.db.scopes import Scope
+from rmctl.store.db.statements import ANY_KEY, Statement, Values
 from rmctl.store.db.tables import events, generations, labels, resources
 from rmctl.store.errors import RunAgain
 
-Row = tuple[Statement, Values, Sequence[Hashable]]
+Row = tuple[Statement, Values, Scope]
 Run = tuple[Statement, list[Values]]
 INDEPENDENT_OWNERS = frozenset({events.name, generations.name, labels.name})
-"""Tables in which the rows of different resources may be written in any order. A row's first key is its resource."""
+"""Tables in which the rows of different resources may be written in any order."""
 
 
 class Connection(Protocol):
@@ -45,8 +46,10 @@ class WriteBuffer:
         self.numbers: dict[str, int] = {}
         """By table, the last number that a row has got."""
         self._rows: list[Row] = []
-        self._keys: defaultdict[str, set[Hashable]] = defaultdict(set)
-        """By table, the keys under which a lookup could find one of the rows."""
+        self._scopes: defaultdict[str, list[Scope]] = defaultdict(list)
+        """The scopes of the rows, by table."""
+        self._keys: dict[tuple[Statement, str], tuple[int, set[Hashable]]] = {}
+        """For a query and a table: how many scopes have been indexed, and their values of the query's key."""
         self._parts: list[int] = []
         """Where in the rows the open parts begin that have no savepoint, the innermost last."""
         self._failure: RunAgain | None = None
@@ -57,17 +60,27 @@ class WriteBuffer:
         self.numbers.clear()
         self._forget_rows()
 
-    def add(self, statement: Statement, values: Values, keys: Sequence[Hashable]) -> None:
-        self._rows.append((statement, values, keys))
-        self._keys[statement.table].update(keys)
+    def add(self, statement: Statement, values: Values, scope: Scope) -> None:
+        self._rows.append((statement, values, scope))
+        self._scopes[statement.table].append(scope)
 
-    def flush_for(self, query: Statement, key: Hashable = None) -> None:
-        """Write the rows if the query could see one of them. With a `key` it finds only rows that have this key."""
+    def flush_for(self, query: Statement, parameters: Any) -> None:
+        """Write the rows if one of them could affect the result of the query."""
         if self._rows:
             for table in query.reads():
-                if table in self._keys and (key is None or key in self._keys[table]):
+                if table in self._scopes and self._affects(table, query, parameters):
                     self.flush()
                     return
+
+    def _affects(self, table: str, query: Statement, parameters: Values) -> bool:
+        key = query.key_of(query.scope(parameters))
+        if key is ANY_KEY:
+            return True
+        scopes = self._scopes[table]
+        indexed, keys = self._keys.get((query, table)) or (0, set())
+        keys.update(map(query.key_of, scopes[indexed:]))
+        self._keys[query, table] = len(scopes), keys
+        return key in keys or ANY_KEY in keys
 
     def flush(self) -> None:
         """Write all rows, and give each open part its savepoint. Raises RunAgain."""
@@ -134,6 +147,7 @@ class WriteBuffer:
 
     def _forget_rows(self) -> None:
         self._rows.clear()
+        self._scopes.clear()
         self._keys.clear()
         self._parts.clear()
 
@@ -150,12 +164,12 @@ def _merged_runs(rows: Sequence[Row]) -> list[Run]:
     runs: list[Run] = []
     of_statement: defaultdict[Statement, list[int]] = defaultdict(list)
     of_owner: dict[Hashable, int] = {}
-    for statement, values, keys in rows:
+    for statement, values, scope in rows:
         indexes = of_statement[statement]
-        at = bisect_left(indexes, of_owner.get(keys[0], 0))
+        at = bisect_left(indexes, of_owner.get(scope["uid"], 0))
         if at == len(indexes):
             indexes.append(len(runs))
             runs.append((statement, []))
         runs[indexes[at]][1].append(values)
-        of_owner[keys[0]] = indexes[at]
+        of_owner[scope["uid"]] = indexes[at]
     return runs

@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from threading import Lock, RLock
 from typing import Any, Protocol, TypeVar, cast
 
-from rmctl.store.db.kept import Kept
+from rmctl.store.db.cache import Cache
 from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
 from rmctl.store.environment import Environment, Signal
 from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, WriteInsideWrite
@@ -132,7 +132,7 @@ class Writer:
         self._connection = connection
         self._listeners = listeners
         self._hooks: list[CommitHook] = []
-        self._kept = Kept()
+        self._cache = Cache()
         self._followers: list[Follower] = []
         self._followed = False
         """Followers have got notes that are not committed."""
@@ -267,7 +267,7 @@ class Writer:
             if not done:
                 return
             self._followed = False
-            self._kept.committed()
+            self._cache.committed()
             self.commits += 1
             self._publish([*done, *(request for _, request in ran)])
         for hook, request in ran:
@@ -337,7 +337,7 @@ class Writer:
             writable=True,
             new_uuid=environment.uuid,
             follow=self._tell_followers,
-            kept=self._kept,
+            cache=self._cache,
         )
 
     def _run_one(self, request: Request, tx: Tx, *, savepoint: bool) -> None:
@@ -361,7 +361,7 @@ class Writer:
             yield
         except TransactionLost as lost:
             if isinstance(lost, RunAgain):  # the memory may have been wrong
-                self._kept.clear()
+                self._cache.clear()
             self._roll_back()
             raise
         except self._connection.errors as error:
@@ -374,7 +374,7 @@ class Writer:
     def _roll_back(self) -> None:
         """Undo the transaction. If the database cannot be read now, followers are told by the next transaction."""
         self._connection.rollback()
-        self._kept.undo()
+        self._cache.undo()
         if self._followed:
             with suppress(*self._connection.errors):
                 self._connection.begin(writing=False)

@@ -86,10 +86,15 @@ _trim = prepared(
 _of_uid = prepared(select(table).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc()))
 _later = table.alias()
 _repeated = exists().where(
-    _later.c.uid == table.c.uid, _later.c.spec == table.c.spec, _later.c.generation > table.c.generation
+    table.c.uid == bindparam("u"),
+    _later.c.uid == bindparam("u"),
+    _later.c.spec == table.c.spec,
+    _later.c.generation > table.c.generation,
 )
 _undone = prepared(
-    select(table).where(table.c.uid == bindparam("u"), table.c.undone_at.is_not(None), ~_repeated), batchable=True
+    select(table).where(table.c.uid == bindparam("u"), table.c.undone_at.is_not(None), ~_repeated),
+    key=["uid"],
+    batchable=True,
 )
 _origin = prepared(
     select(table.c.at, table.c.repeats, undo_guards.c.id, undo_guards.c.ended_at)
@@ -122,9 +127,9 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
-    tx.defer(_insert, values, resource.uid)
+    tx.defer(_insert, values)
     if resource.generation > KEPT:
-        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT}, resource.uid)
+        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT})
 
 
 def close(tx: Tx, old: AnyResource) -> None:
@@ -144,7 +149,6 @@ def close(tx: Tx, old: AnyResource) -> None:
             "ready_at": ready_since(old),
             "problem": problem(old),
         },
-        old.uid,
     )
 
 
@@ -214,7 +218,7 @@ def list_undone(tx: Tx, resource: AnyResource) -> tuple[Generation, ...]:
     """The generations that were undone, and whose spec no later one repeats. Unordered."""
     if resource.ref.kind in WITHOUT_HISTORY or resource.generation == 1:
         return ()
-    return tuple(_read(tx.lookup(_undone, {"u": resource.uid}, resource.uid)))
+    return tuple(_read(tx.execute(_undone, {"u": resource.uid})))
 
 
 def origin(tx: Tx, resource: AnyResource) -> Origin:

@@ -17,8 +17,13 @@ from rmctl.store.db.transaction import Tx
 WHOLE = "\x01"
 """Prefix of a manager's name in rows with its whole last apply. Names of managers cannot contain it."""
 
-_find = prepared(select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")))
-_all = prepared(select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")), batchable=True)
+_find = prepared(
+    select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")),
+    key=["uid", "manager"],
+)
+_all = prepared(
+    select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")), key=["uid"], batchable=True
+)
 _put = insert(table)
 _upsert = prepared(
     _put.on_conflict_do_update(
@@ -29,7 +34,7 @@ _delete = prepared(delete(table).where(table.c.uid == bindparam("u"), table.c.ma
 
 
 def find(tx: Tx, uid: str, manager: str) -> Document | None:
-    text = tx.lookup(_find, {"u": uid, "m": manager}, (uid, manager)).scalar_one_or_none()
+    text = tx.execute(_find, {"u": uid, "m": manager}).scalar_one_or_none()
     if text is None:
         return None
     document: Document = json.loads(text)
@@ -43,7 +48,7 @@ def put(tx: Tx, uid: str, manager: str, document: Document) -> None:
 def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
     """Store documents that are canonical JSON already, by manager."""
     for manager, text in rows.items():
-        tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now}, uid, (uid, manager))
+        tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now})
 
 
 def forget(tx: Tx, uid: str, manager: str) -> None:
@@ -52,11 +57,11 @@ def forget(tx: Tx, uid: str, manager: str) -> None:
 
 def texts(tx: Tx, uid: str) -> dict[str, str]:
     """The rows of `everything`, not yet parsed."""
-    return dict(sorted(tx.lookup(_all, {"u": uid}, uid)))
+    return dict(sorted(tx.execute(_all, {"u": uid})))
 
 
 def expect_texts(expected: ReadSet, uid: str) -> None:
-    expected.add(_all, {"u": uid}, uid)
+    expected.add(_all, {"u": uid})
 
 
 def managers(tx: Tx, uid: str) -> dict[str, Document]:

@@ -11,6 +11,6 @@ from rmctl.store.store import Store
 
 def stale_rows(tx: Tx, store: Store) -> Iterator[str]:
     """Describe each value that the writer keeps and that differs from a snapshot. No write may be in progress."""
-    kept = store.writer._kept
-    for finding in memory_audit.compare(tx, kept, memory_audit.list_keys(kept)):
+    cache = store.writer._cache
+    for finding in memory_audit.compare(tx, cache, cache.keys()):
         yield f"the kept {finding.where} {finding.message}"

@@ -13,7 +13,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Applied, Effect
 from rmctl.store import effects, nodes, resources
 from rmctl.store.capacity import ledger, preemption
-from rmctl.store.db.cached_rows import CachedRows
+from rmctl.store.db.cache import Cache
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_job_spec, a_pool
@@ -126,7 +126,7 @@ def test_a_job_at_work_is_read_without_queries(store: Store) -> None:
 
 
 def test_the_oldest_lists_are_dropped_beyond_the_bound() -> None:
-    rows = CachedRows(most=2)
+    rows = Cache(capacity=2)
     for owner in "abc":
-        rows.put("effects", owner, ())
-    assert [rows.find("effects", owner) for owner in "abc"] == [None, (), ()]
+        rows.put_list("effects", owner, ())
+    assert [rows.find_list("effects", owner) for owner in "abc"] == [None, (), ()]

@@ -97,7 +97,7 @@ def apply_to_both(store, plain, documents, meanwhile=lambda _tx: None):
 
 
 def test_a_replay_stores_the_same_as_an_ordinary_apply(store, plain, monkeypatch):
-    monkeypatch.setattr(events, "MOST_KNOWN", 0)
+    monkeypatch.setattr(events.TITLES, "max_rows", 0)
     monkeypatch.setattr(events, "KEEP_NORMAL", 2)
     monkeypatch.setattr(events, "KEEP_AUDIT", 3)
     monkeypatch.setattr(generations, "KEPT", 2)
@@ -171,7 +171,7 @@ def test_a_large_apply_takes_few_statements_in_the_writer(store, monkeypatch, to
         store.write(
             lambda tx: [resources.replace_status(tx, one, BundleStatus()) for one in resources.list_all(tx, "bundle")]
         )
-    store.write(lambda tx: tx.kept.clear())
+    store.write(lambda tx: tx.cache.clear())
     calls: list[str] = []
     for owner, name in ((Statement, "run"), (Statement, "run_each"), (Statement, "run_all"), (writes, "apply")):
         real = getattr(owner, name)

@@ -89,7 +89,7 @@ def step(tx, draw, seen):
         lambda: (effects.list_of(tx, name), nodes.list_instances(tx, uid=name)),
         lambda: (ledger.list_allocations(tx, uid=name), ledger.list_allocations(tx, node="n")),
         lambda: (managed_fields.find(tx, name, other), managed_fields.managers(tx, name)),
-        lambda: tx.kept and tx.kept.clear(),
+        tx.cache.clear,
     ]
     seen.append(draw.choice(choices)())
 
@@ -147,7 +147,7 @@ LOOKUPS = {
     "timed claims": lambda tx: (
         windows.required(tx, replace(claim("b", 3), starts_at=9000.0, ends_at=9001.0, owner=LATER))["vcpu"] < 3
     ),
-    "amounts": lambda tx: ledger.free_amounts(tx, "n") == (("vcpu", 7),),
+    "amounts": lambda tx: ledger.FREE.list(tx, "n") == (("vcpu", 7),),
     "fields": lambda tx: managed_fields.find(tx, "a", "me"),
     "managers": lambda tx: managed_fields.managers(tx, "a"),
 }
@@ -164,7 +164,7 @@ def test_a_lookup_finds_deferred_rows_that_the_memory_has_dropped(store, name):
         nodes.put_instance(tx, Instance("a", "i", "primary", "n", 1, "running"))
         managed_fields.put(tx, "a", "me", {"n": 1})
         assert tx.connection.exec_driver_sql("SELECT count(*) FROM resources").scalar_one() == 0
-        tx.kept.clear()
+        tx.cache.clear()
         return LOOKUPS[name](tx)
 
     assert store.write(write)

@@ -1,0 +1,187 @@
+"""The writer's cache of resources and row lists, which store functions use through the two cached table classes."""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any
+
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import Resource
+from rmctl.store.db.scopes import Scope
+from rmctl.store.db.wakes import Wakes
+
+AnyResource = Resource[Any, Any]
+Mark = tuple[int, int, int]
+MAX_ENTRIES = 4096
+"""The limit for resources, and separately for the lists of each table."""
+KEY_COLUMNS: dict[str, str] = {}
+"""For each table, the column by which its rows are cached. Declaring a `CachedTable` adds an entry."""
+
+
+class Cache:
+    """Shows the database as the open transaction sees it, which is possible because only the writer changes it.
+
+    A rollback evicts the entries that it may have invalidated; it never restores old values.
+    """
+
+    def __init__(self, capacity: int = MAX_ENTRIES) -> None:
+        self._capacity = capacity
+        self._resources: OrderedDict[Ref, AnyResource] = OrderedDict()
+        self._refs: dict[str, Ref] = {}
+        self._missing: set[Ref] = set()
+        self._kinds: set[str] | None = None
+        self._lists: defaultdict[str, OrderedDict[Hashable, Any]] = defaultdict(OrderedDict)
+        self.written: list[Ref] = []
+        """One entry for each write to a resource in the open transaction."""
+        self._listed: list[tuple[str, Hashable]] = []
+        self._was_cleared = False
+        self.wakes = Wakes()
+        self.queued: set[Ref] = set()
+
+    def find(self, ref: Ref) -> AnyResource | None:
+        resource = self._resources.get(ref)
+        if resource is not None:
+            self._resources.move_to_end(ref)
+        return resource
+
+    def by_uid(self, uid: str) -> AnyResource | None:
+        ref = self._refs.get(uid)
+        return None if ref is None else self._resources[ref]
+
+    def is_missing(self, ref: Ref) -> bool:
+        return ref in self._missing
+
+    def may_have_kind(self, kind: str, load_kinds: Callable[[], Iterable[str]]) -> bool:
+        """False only if no resource of this kind exists."""
+        if self._kinds is None:  # a rollback may bring back what this transaction has deleted
+            self._kinds = {*load_kinds(), *(ref.kind for ref in self.written)}
+        return kind in self._kinds
+
+    def put(self, resource: AnyResource) -> None:
+        self._evict(resource.ref)
+        self._missing.discard(resource.ref)
+        self._resources[resource.ref] = resource
+        self._refs[resource.uid] = resource.ref
+        if len(self._resources) > self._capacity:
+            self._evict(next(iter(self._resources)))
+
+    def put_missing(self, ref: Ref) -> None:
+        if len(self._missing) >= self._capacity:
+            self._missing.clear()
+        self._missing.add(ref)
+
+    def record_write(self, ref: Ref, resource: AnyResource | None) -> None:
+        """None stands for a deletion."""
+        self.written.append(ref)
+        if self._kinds is not None:
+            self._kinds.add(ref.kind)
+        if resource is None:
+            self._evict(ref)
+        else:
+            self.put(resource)
+
+    def _evict(self, ref: Ref) -> None:
+        resource = self._resources.pop(ref, None)
+        if resource is not None:
+            del self._refs[resource.uid]
+
+    def find_list(self, name: str, key: Hashable) -> Any:
+        """None on a cache miss."""
+        return self._lists[name].get(key)
+
+    def put_list(self, name: str, key: Hashable, rows: tuple[Any, ...]) -> None:
+        self._listed.append((name, key))
+        lists = self._lists[name]
+        lists[key] = rows
+        if len(lists) > self._capacity:
+            lists.popitem(last=False)
+
+    def evict_list(self, name: str, key: Hashable) -> None:
+        self._lists[name].pop(key, None)
+
+    def invalidate(self, table: str, scope: Scope) -> None:
+        """Evict every list that a write with this scope may have changed."""
+        if column := KEY_COLUMNS.get(table):
+            if column in scope:
+                self._lists[table].pop(scope[column], None)
+            else:
+                self._lists[table].clear()
+
+    def keys(self) -> list[Ref | tuple[str, Hashable]]:
+        """The refs of all cached or missing resources, then the name and key of each list."""
+        lists = [(name, key) for name, entries in self._lists.items() for key in entries]
+        return [*sorted((*self._resources, *self._missing)), *lists]
+
+    def mark(self) -> Mark:
+        """The position to which `undo` returns."""
+        return len(self.written), len(self._listed), self.wakes.mark()
+
+    def undo(self, mark: Mark = (0, 0, 0)) -> None:
+        written, listed, wakes = mark
+        for ref in self.written[written:]:
+            self._evict(ref)
+        for name, key in self._listed[listed:]:
+            self.evict_list(name, key)
+        del self.written[written:], self._listed[listed:]
+        self._missing.clear()
+        self.wakes.undo(wakes)
+        if self._was_cleared:  # anything that was read since then may reflect a write that is now undone
+            self.clear()
+
+    def committed(self) -> None:
+        self.written.clear()
+        self._listed.clear()
+        self._was_cleared = False
+        self.wakes.committed()
+
+    def clear(self) -> None:
+        """Evict everything, because resources may have changed in unknown ways."""
+        self._resources.clear()
+        self._refs.clear()
+        self._missing.clear()
+        self._lists.clear()
+        self._kinds, self._was_cleared = None, True
+
+
+class NullCache(Cache):
+    """The cache of a snapshot: it stores nothing, so every read goes to the database."""
+
+    def may_have_kind(self, kind: str, load_kinds: Callable[[], Iterable[str]]) -> bool:  # noqa: ARG002
+        return True
+
+    def put(self, resource: AnyResource) -> None: ...
+
+    def put_missing(self, ref: Ref) -> None: ...
+
+    def record_write(self, ref: Ref, resource: AnyResource | None) -> None: ...
+
+    def put_list(self, name: str, key: Hashable, rows: tuple[Any, ...]) -> None: ...
+
+
+NO_CACHE = NullCache()
+
+
+class DraftCache(Cache):
+    """Holds a draft's writes: it evicts no resource, and never replaces a drafted one with its stored version."""
+
+    def __init__(self, stored: dict[str, AnyResource]) -> None:
+        """`stored` collects, by uid, the resources that are read from the database."""
+        super().__init__(sys.maxsize)
+        self.drafted: defaultdict[str, dict[Ref, AnyResource | None]] = defaultdict(dict)
+        """By kind. None stands for a deletion."""
+        self._stored = stored
+
+    def put(self, resource: AnyResource) -> None:
+        drafted = self.drafted[resource.ref.kind]
+        if resource.ref not in drafted:
+            self._stored[resource.uid] = resource
+        if drafted.get(resource.ref, resource) is resource:
+            super().put(resource)
+
+    def record_write(self, ref: Ref, resource: AnyResource | None) -> None:
+        self.drafted[ref.kind][ref] = resource
+        super().record_write(ref, resource)
+        if resource is None:
+            self.put_missing(ref)

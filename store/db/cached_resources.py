@@ -1,0 +1,207 @@
+"""The tables of resources and their labels, behind the writer's cache."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from operator import attrgetter
+from typing import Any, TypeVar
+
+from sqlalchemy import bindparam, delete, insert, select, update
+
+from rmctl.resources.names import Ref
+from rmctl.store.db.cache import KEY_COLUMNS, AnyResource
+from rmctl.store.db.read_ahead import ReadSet
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import labels
+from rmctl.store.db.tables import resources as table
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
+
+T = TypeVar("T")
+CHILDREN, LABELLED = "owned", "labelled"
+"""The names of the cached lists of refs: by the owner's uid, and by (kind, label key, label value)."""
+_ORDER = attrgetter("kind", "name", "project")
+
+_of_ref = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n"))
+_by_ref = prepared(select(table).where(*_of_ref), key=["kind", "project", "name"], batchable=True)
+_by_uid = prepared(select(table).where(table.c.uid == bindparam("u")), key=["uid"])
+_by_owner = prepared(select(table).where(table.c.owner == bindparam("o")).order_by(*_ORDER(table.c)), key=["owner"])
+BY_LABEL = prepared(
+    select(table)
+    .join(labels, labels.c.uid == table.c.uid)
+    .where(labels.c.kind == bindparam("k"), labels.c.key == bindparam("l"), labels.c.value == bindparam("v"))
+    .order_by(table.c.name, table.c.project)
+)
+_kinds = select(table.c.kind).distinct().order_by(table.c.kind)
+_insert = prepared(insert(table))
+_update = prepared(update(table).where(table.c.uid == bindparam("u"), table.c.resource_version == bindparam("v")))
+_delete = prepared(delete(table).where(table.c.uid == bindparam("u")))
+_insert_label = prepared(insert(labels))
+_delete_labels = prepared(delete(labels).where(labels.c.uid == bindparam("u")), single_row=False)
+
+
+class CachedResources:
+    """Reads and writes resources, and keeps the cached resources, children and label matches current.
+
+    No other module may prepare a write to these tables. An unprepared write to them clears the whole cache.
+    """
+
+    def __init__(
+        self,
+        parse: Callable[[Any, AnyResource | None], AnyResource],
+        serialize: Callable[[AnyResource], dict[str, Any]],
+    ) -> None:
+        """`parse` also gets an earlier version whose parts it may reuse. `serialize` returns the mutable columns."""
+        self._parse, self._serialize = parse, serialize
+
+    def find(self, tx: Tx, ref: Ref) -> AnyResource | None:
+        resource = tx.cache.find(ref)
+        if resource is not None or tx.cache.is_missing(ref):
+            return resource
+        row = tx.execute(_by_ref, _parameters(ref)).first()
+        if row is None:
+            tx.cache.put_missing(ref)
+            return None
+        return self.load(tx, row)
+
+    def expect_find(self, expected: ReadSet, ref: Ref) -> None:
+        expected.add(_by_ref, _parameters(ref))
+
+    def contains(self, tx: Tx, ref: Ref) -> bool:
+        """Unlike `find`, this also works for a corrupt row."""
+        return tx.cache.find(ref) is not None or tx.execute(_by_ref, _parameters(ref)).first() is not None
+
+    def by_uid(self, tx: Tx, uid: str) -> AnyResource | None:
+        resource = tx.cache.by_uid(uid)
+        if resource is None and (row := tx.execute(_by_uid, {"u": uid}).first()) is not None:
+            return self.load(tx, row)
+        return resource
+
+    def peek(self, tx: Tx, key: Ref | str) -> AnyResource | None:
+        """By ref or uid, but None on a cache miss: for callers that have a cheaper query to fall back on."""
+        return tx.cache.by_uid(key) if isinstance(key, str) else tx.cache.find(key)
+
+    def children(self, tx: Tx, uid: str) -> tuple[AnyResource, ...]:
+        children = _peek_all(tx, CHILDREN, uid)
+        if children is None:
+            children = tuple(self.load(tx, row) for row in tx.execute(_by_owner, {"o": uid}))
+            tx.cache.put_list(CHILDREN, uid, tuple(child.ref for child in children))
+        return children
+
+    def labelled(self, tx: Tx, kind: str, key: str, value: str) -> tuple[AnyResource, ...]:
+        if not tx.cache.may_have_kind(kind, partial(self.kinds, tx)):
+            return ()
+        matches = _peek_all(tx, LABELLED, (kind, key, value))
+        if matches is None:
+            rows = tx.execute(BY_LABEL, {"k": kind, "l": key, "v": value}).all()
+            matches = self.load_all(tx, rows)
+            if len(matches) == len(rows):
+                tx.cache.put_list(LABELLED, (kind, key, value), tuple(match.ref for match in matches))
+        return matches
+
+    def kinds(self, tx: Tx) -> tuple[str, ...]:
+        """The kinds of all stored resources, by name."""
+        return tuple(row.kind for row in tx.execute(_kinds))
+
+    def load(self, tx: Tx, row: Any) -> AnyResource:
+        """The resource in a row, parsed only if this version is not cached. Raises Corrupt."""
+        resource = tx.cache.by_uid(row.uid)
+        if resource is None or resource.resource_version != row.resource_version:
+            resource = self._parse(row, None if tx.read_ahead is None else tx.read_ahead.resources.get(row.uid))
+            tx.cache.put(resource)
+        return resource
+
+    def load_all(self, tx: Tx, rows: Iterable[Any]) -> tuple[AnyResource, ...]:
+        return read_rows(tx, rows, partial(self.load, tx))
+
+    def insert(self, tx: Tx, new: AnyResource) -> None:
+        tx.defer(_insert, {**self._serialize(new), **_identity(new), "created_at": new.created_at})
+        _write_labels(tx, new, {})
+        self.adopt(tx, new, None)
+
+    def update(self, tx: Tx, old: AnyResource, new: AnyResource) -> bool:
+        """Compare and swap. Returns False, having written nothing, if `old` is not the stored version."""
+        values = {**self._serialize(new), "u": old.uid, "v": old.resource_version}
+        if not tx.defer(_update, values, _identity(old), certain=tx.cache.find(old.ref) is old):
+            return False
+        if new.labels != old.labels:
+            _write_labels(tx, new, old.labels)
+        self.adopt(tx, new, old)
+        return True
+
+    def delete(self, tx: Tx, old: AnyResource) -> None:
+        tx.write(_delete, {"u": old.uid})
+        tx.cache.record_write(old.ref, None)
+        for name, key in _lists_of(old):
+            tx.cache.evict_list(name, key)
+
+    def adopt(self, tx: Tx, new: AnyResource, old: AnyResource | None) -> None:
+        """Account for a resource whose rows have been written, by this class or by replaying its statements."""
+        tx.cache.record_write(new.ref, new)
+        if old is None or new.labels != old.labels:
+            before, after = () if old is None else _lists_of(old), _lists_of(new)
+            for name, key in before:
+                if (name, key) not in after:
+                    tx.cache.evict_list(name, key)
+            for name, key in after:
+                if (refs := tx.cache.find_list(name, key)) is not None and (name, key) not in before:
+                    tx.cache.put_list(name, key, tuple(sorted((*refs, new.ref), key=_ORDER)))
+
+    def expect_new(self, tx: Tx, uid: str) -> None:
+        """Call this before writing any row for a uid that was just generated: it has no rows to query for."""
+        tx.cache.put_list(CHILDREN, uid, ())
+        for name, column in KEY_COLUMNS.items():
+            if column == "uid":
+                tx.cache.put_list(name, uid, ())
+
+    def count_writes(self, tx: Tx) -> int:
+        """How many writes to resources the open transaction has made."""
+        return len(tx.cache.written)
+
+
+def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T, ...]:
+    """Read rows, skip corrupt ones and record them in `tx.corrupt_rows`. Raises Corrupt if that is None."""
+    rows = list(rows)
+    with suppress(Corrupt):
+        return tuple(map(read, rows))
+    intact = []
+    for row in rows:
+        try:
+            intact.append(read(row))
+        except Corrupt as error:
+            if tx.corrupt_rows is None:
+                raise
+            tx.corrupt_rows[error.ref] = None
+    return tuple(intact)
+
+
+def _parameters(ref: Ref) -> dict[str, Any]:
+    return {"k": ref.kind, "p": ref.project, "n": ref.name}
+
+
+def _identity(resource: AnyResource) -> dict[str, Any]:
+    ref = resource.ref
+    return {"uid": resource.uid, "kind": ref.kind, "project": ref.project, "name": ref.name, "owner": resource.owner}
+
+
+def _peek_all(tx: Tx, name: str, key: Hashable) -> tuple[AnyResource, ...] | None:
+    """None unless the list and all of its resources are cached."""
+    refs = tx.cache.find_list(name, key)
+    if refs is None:
+        return None
+    cached = tuple(resource for ref in refs if (resource := tx.cache.find(ref)) is not None)
+    return cached if len(cached) == len(refs) else None
+
+
+def _lists_of(resource: AnyResource) -> list[tuple[str, Hashable]]:
+    kind = resource.ref.kind
+    return [(CHILDREN, resource.owner), *((LABELLED, (kind, *label)) for label in resource.labels.items())]
+
+
+def _write_labels(tx: Tx, resource: AnyResource, before: Mapping[str, str]) -> None:
+    if before:
+        tx.defer(_delete_labels, {"u": resource.uid})
+    for key, value in resource.labels.items():
+        tx.defer(_insert_label, {"uid": resource.uid, "key": key, "value": value, "kind": resource.ref.kind})

@@ -1,0 +1,94 @@
+"""Tables whose rows the writer caches, grouped by the resource, node or pool that they belong to."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import Any, Generic, TypeVar
+
+from sqlalchemy import Column, ColumnElement, bindparam, select
+
+from rmctl.store.db.cache import KEY_COLUMNS
+from rmctl.store.db.scopes import Scope
+from rmctl.store.db.statements import Statement, prepared
+from rmctl.store.db.transaction import Tx
+
+T = TypeVar("T")
+TABLES: dict[str, CachedTable[Any]] = {}
+
+
+class CachedTable(Generic[T]):
+    """The rows that share a value of the `key` column, as a tuple of parsed values.
+
+    Any write to the table evicts the rows in its scope, so `Tx.write` and `Tx.defer` are always safe. `put`, `insert`
+    and `update` are faster: they keep the rows cached. They take the key from the statement, never from the caller.
+    `put` and `insert` need values that have the primary key and the `order_by` columns as attributes.
+    """
+
+    def __init__(
+        self,
+        key: Column[str],
+        parse: Callable[[Any], T],
+        *,
+        order_by: Sequence[str],
+        where: Sequence[ColumnElement[bool]] = (),
+        max_rows: int = sys.maxsize,
+    ) -> None:
+        """A list that grows beyond `max_rows` is evicted."""
+        table = key.table
+        assert table.name not in TABLES, f"{table.name} is already cached"
+        self._name, self._key, self._parse, self.max_rows = table.name, key.name, parse, max_rows
+        self._order, self._identity = attrgetter(*order_by), attrgetter(*table.primary_key.columns.keys())
+        query = select(table).where(key == bindparam("key"), *where).order_by(*(table.c[name] for name in order_by))
+        self._query = prepared(query, key=[key.name])
+        TABLES[table.name], KEY_COLUMNS[table.name] = self, key.name
+
+    def list(self, tx: Tx, key: str) -> tuple[T, ...]:
+        rows: tuple[T, ...] | None = tx.cache.find_list(self._name, key)
+        if rows is None:
+            rows = tuple(map(self._parse, tx.execute(self._query, {"key": key})))
+            tx.cache.put_list(self._name, key, rows)
+        return rows
+
+    def peek(self, tx: Tx, key: str) -> tuple[T, ...] | None:
+        """Like `list`, but None on a cache miss: for callers that have a cheaper query to fall back on."""
+        rows: tuple[T, ...] | None = tx.cache.find_list(self._name, key)
+        return rows
+
+    def put(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
+        """Run a statement that is certain to store `row`, in place of any row with the same primary key."""
+        key = statement.scope(values)[self._key]
+        rows = self.peek(tx, key)
+        tx.defer(statement, values, about)
+        if rows is not None:
+            identity = self._identity(row)
+            self._store(tx, key, [*(other for other in rows if self._identity(other) != identity), row])
+
+    def insert(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T) -> bool:
+        """Run a statement that stores `row` unless its primary key exists. Returns whether it did."""
+        rows = self.peek(tx, statement.scope(values)[self._key])
+        if rows is None or self._identity(row) in map(self._identity, rows):
+            return tx.defer(statement, values, certain=False)
+        self.put(tx, statement, values, row)
+        return True
+
+    def update(
+        self, tx: Tx, statement: Statement, values: dict[str, Any], where: Callable[[T], bool], change: Callable[[T], T]
+    ) -> bool:
+        """Run a guarded update of one row. Returns whether it matched.
+
+        `where` accepts a row only if the statement is certain to match it. Otherwise the database decides.
+        """
+        key = statement.scope(values)[self._key]
+        rows = self.peek(tx, key) or ()
+        for position, row in enumerate(rows):
+            if where(row):
+                tx.defer(statement, values)
+                tx.cache.put_list(self._name, key, (*rows[:position], change(row), *rows[position + 1 :]))
+                return True
+        return tx.defer(statement, values, certain=False)
+
+    def _store(self, tx: Tx, key: str, rows: Sequence[T]) -> None:
+        if len(rows) <= self.max_rows:
+            tx.cache.put_list(self._name, key, tuple(sorted(rows, key=self._order)))

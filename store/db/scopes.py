@@ -1,0 +1,64 @@
+"""Derives from a statement's SQL which rows it can read or change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeGuard
+
+from sqlalchemy import BinaryExpression, BindParameter, BooleanClauseList, Column, Insert, Select
+from sqlalchemy.dialects.sqlite.dml import OnConflictDoUpdate
+from sqlalchemy.sql import operators
+from sqlalchemy.sql.visitors import iterate
+
+Scope = Mapping[str, Any]
+"""Column values shared by all rows of a statement, before and after it runs. Any other column may have any value."""
+
+
+def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:
+    """A function from the statement's parameters to its scope."""
+    pins = pinned_columns(element).items()
+    if element.is_update:  # a parameter that is named after a column assigns to it
+        return lambda values: {column: values[name] for column, name in pins if column not in values}
+    if element.is_insert and dict(pins) == {name: name for name in element.table.c.keys()}:  # noqa: SIM118
+        return lambda values: values
+    return lambda values: {column: values[name] for column, name in pins if name in values}
+
+
+def pinned_columns(element: Any) -> dict[str, str]:
+    """Maps each column whose value is fixed by a parameter to the name of that parameter."""
+    if element.is_select:
+        return _pinned_by_query(element)
+    assigned = {getattr(key, "name", key): value for key, value in (getattr(element, "_values", None) or {}).items()}
+    if not isinstance(element, Insert):
+        pins = _equalities(element.whereclause, element.table)
+        return {column: name for column, name in pins.items() if column not in assigned}
+    if element.select is not None:
+        return {}
+    upsert: Any = next((clause for clause in iterate(element) if isinstance(clause, OnConflictDoUpdate)), None)
+    columns = element.table.c.keys() if upsert is None else upsert.inferred_target_elements
+    return {
+        column: assigned[column].key if column in assigned else column
+        for column in columns
+        if column not in assigned or _is_parameter(assigned[column])
+    }
+
+
+def _pinned_by_query(query: Select[Any]) -> dict[str, str]:
+    """A condition counts only if it is stated for every table of the query and of its subqueries."""
+    selects = (clause for clause in iterate(query) if isinstance(clause, Select))
+    pins = [set(_equalities(s.whereclause, table).items()) for s in selects for table in s.get_final_froms()]
+    return dict(sorted(set.intersection(*pins)))
+
+
+def _equalities(condition: Any, table: object) -> dict[str, str]:
+    match condition:
+        case BooleanClauseList(operator=operators.and_):
+            return {column: name for term in condition for column, name in _equalities(term, table).items()}
+        case BinaryExpression(operator=operators.eq, left=Column() as column, right=value) if _is_parameter(value):
+            return {column.name: value.key} if column.table is table else {}
+        case _:
+            return {}
+
+
+def _is_parameter(value: object) -> TypeGuard[BindParameter[Any]]:
+    return isinstance(value, BindParameter) and value.required
