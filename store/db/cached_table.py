@@ -35,7 +35,7 @@ class CachedTable(Generic[T]):
         where: Sequence[ColumnElement[bool]] = (),
         max_rows: int = sys.maxsize,
     ) -> None:
-        """A list that grows beyond `max_rows` is evicted."""
+        """`put` evicts a list that already has `max_rows` rows."""
         table = key.table
         assert table.name not in TABLES, f"{table.name} is already cached"
         self._name, self._key, self._parse, self.max_rows = table.name, key.name, parse, max_rows
@@ -61,9 +61,10 @@ class CachedTable(Generic[T]):
         key = statement.scope(values)[self._key]
         rows = self.peek(tx, key)
         tx.defer(statement, values, about)
-        if rows is not None:
+        if rows is not None and len(rows) < self.max_rows:
             identity = self._identity(row)
-            self._store(tx, key, [*(other for other in rows if self._identity(other) != identity), row])
+            others = [other for other in rows if self._identity(other) != identity]
+            tx.cache.put_list(self._name, key, tuple(sorted((*others, row), key=self._order)))
 
     def insert(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T) -> bool:
         """Run a statement that stores `row` unless its primary key exists. Returns whether it did."""
@@ -88,7 +89,3 @@ class CachedTable(Generic[T]):
                 tx.cache.put_list(self._name, key, (*rows[:position], change(row), *rows[position + 1 :]))
                 return True
         return tx.defer(statement, values, certain=False)
-
-    def _store(self, tx: Tx, key: str, rows: Sequence[T]) -> None:
-        if len(rows) <= self.max_rows:
-            tx.cache.put_list(self._name, key, tuple(sorted(rows, key=self._order)))

@@ -19,10 +19,10 @@ from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.names import Ref
-from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.agent_report import Instance, Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.effect import Effect
-from rmctl.resources.records.event import Event
+from rmctl.resources.records.effect import Absent, Applied, Effect
+from rmctl.resources.records.event import AUDIT, Event
 from rmctl.store import changes, effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger, placement_log, windows
 from rmctl.store.db import tables
@@ -66,32 +66,50 @@ def claim(name, milli):
     return Allocation(name, name, Ref("job", name, "default"), name, "local", "n", milli)
 
 
+def claim_and_answer(tx, answers):
+    claims = effects.claim(tx, "agents", limit=2, token=lambda: "token")
+    return claims, [effects.answer(tx, claimed, answer) for claimed, answer in zip(claims, answers, strict=False)]
+
+
 def step(tx, draw, seen):
     """A random write or read of few resources, so that they meet often."""
-    name, other = (f"r{draw.randrange(5)}" for _ in range(2))
+    name, other = (f"r{draw.randrange(4)}" for _ in range(2))
     ref, number = Ref("pool", name), draw.randrange(4)
     found = partial(resources.get, tx, ref)
+    timed = replace(claim(name, 1 + number), owner=LATER, starts_at=9000.0 + number, ends_at=9001.0 + number)
     choices = [
         lambda: resources.create(tx, Ref("pool", name), a_pool(), uid=name, owner=other, labels={"k": other}),
-        lambda: resources.create(tx, Ref("node", name), {"pool": "local"}, uid=f"n{name}", owner=other),
+        lambda: resources.create(tx, Ref("node", name), {"pool": "local"}, uid=f"n{name}", labels={"k": other}),
         lambda: resources.replace_status(tx, found(), PoolStatus(node_count=number)),
-        lambda: resources.replace(tx, found(), labels={"k": other}),
-        lambda: events.add(tx, ref, name, Event("Noted", other)),
+        lambda: resources.replace(tx, found(), labels={"k": other} if number else {}),
+        lambda: resources.request_deletion(tx, found()),
+        lambda: resources.drop_finalizers(tx, resources.get(tx, Ref("node", name))),
+        lambda: events.add(tx, ref, name, Event(AUDIT if number % 2 else "Noted", other)),
         lambda: effects.record(tx, found(), Effect("Run", other, "agents", {"n": number % 2})),
+        lambda: claim_and_answer(tx, [Applied("id"), Absent()][number % 3 :]),
+        lambda: effects.withdraw(tx, name, other),
         lambda: ledger.reserve(tx, claim(name, 1 + number)),
+        lambda: ledger.reserve(tx, timed),
         lambda: ledger.release(tx, name),
+        lambda: (ledger.unblock if number else ledger.block)(tx, "n", "cordoned"),
         lambda: nodes.put_instance(tx, Instance(name, other, "primary", "n", number, "running")),
+        lambda: nodes.drop_instances(tx, name),
+        lambda: nodes.put_facts(tx, NodeFacts(name, other, Inventory(8, 1, 1), tx.now, 0, connected=True)),
+        lambda: nodes.set_report_seq(tx, name, number),
         lambda: managed_fields.put(tx, found().uid, other, {"n": number}),
         lambda: queue.enqueue(tx, ref, tx.now + number),
-        lambda: (resources.by_uid(tx, name), resources.children(tx, other)),
         lambda: resources.list_all(tx, "node"),
-        lambda: resources.labelled(tx, "pool", "k", other),
-        lambda: (effects.list_of(tx, name), nodes.list_instances(tx, uid=name)),
-        lambda: (ledger.list_allocations(tx, uid=name), ledger.list_allocations(tx, node="n")),
-        lambda: (managed_fields.find(tx, name, other), managed_fields.managers(tx, name)),
-        tx.cache.clear,
+        lambda: tx.cache.clear() if number == 0 else None,
     ]
-    seen.append(draw.choice(choices)())
+    reads = [
+        lambda: (resources.by_uid(tx, name), resources.children(tx, other)),
+        lambda: (resources.labelled(tx, "pool", "k", other), resources.labelled(tx, "node", "k", other)),
+        lambda: (effects.list_of(tx, name), effects.any_open(tx, other), nodes.list_instances(tx, uid=name)),
+        lambda: (ledger.list_allocations(tx, uid=name), ledger.list_allocations(tx, node="n")),
+        lambda: (nodes.facts(tx, name), ledger.blocks(tx, "n"), windows.required(tx, timed)),
+        lambda: (managed_fields.find(tx, name, other), managed_fields.managers(tx, name)),
+    ]
+    seen += [draw.choice(choices)(), draw.choice(reads)()]
 
 
 def part(tx, draw, seen, depth):
@@ -102,14 +120,15 @@ def part(tx, draw, seen, depth):
             )
         except StoreError as error:
             seen.append(type(error))
-    if depth < 2 and draw.random() < 0.3:
+    if draw.random() < 0.3:
         raise StoreError("undone")
 
 
-def history(tx, seed, runs):
+def transaction(tx, seed, runs):
+    """Each run is recorded, so that a transaction that the writer had to repeat shows up as a difference."""
     runs.append([])
     ledger.set_room(tx, "n", "local", {"vcpu": (8, 8)})
-    part(tx, Random(seed), runs[-1], 2)
+    part(tx, Random(seed), runs[-1], 1)
 
 
 def content(store):
@@ -123,12 +142,14 @@ def content(store):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_random_transaction_reads_and_stores_the_same_as_without_memory(store, seed):
+def test_cached_and_uncached_reads_agree_across_writes_refused_attempts_and_rollbacks(store, seed):
     expected, runs = [], []
     with closing(Store.in_memory(Clocked())) as plain:
-        with bypass_writer(plain) as tx:
-            history(tx, seed, expected)
-        store.write(partial(history, seed=seed, runs=runs))
+        for number in range(8):
+            with suppress(StoreError), bypass_writer(plain) as tx:
+                transaction(tx, f"{seed}/{number}", expected)
+            with suppress(StoreError):
+                store.write(partial(transaction, seed=f"{seed}/{number}", runs=runs))
         assert runs == expected
         assert content(store) == content(plain)
     assert memory_audit.verify(store.writer) == ()
