@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.controllers.runtime.watches import ControllerWatches
 from rmctl.controllers.kinds.alert.controller import AlertController
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.drain.controller import DrainController
@@ -20,6 +19,7 @@ from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.kinds.template import TemplateController
 from rmctl.controllers.kinds.webhook import WebhookController
 from rmctl.controllers.runtime.controller import Controller
+from rmctl.controllers.runtime.watches import ControllerWatches
 
 CONTROLLERS: tuple[Controller[Any, Any], ...] = (
     PoolController(),

@@ -19,14 +19,16 @@ from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
 from rmctl.store.notifications import EffectDue, EffectsResumed, RunDue
+from rmctl.store.resource_rows import RESOURCES
 
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
 GROUPS = {kind.name: kind.group for kind in KINDS if kind.group is not None}
 _columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations)
-_by_uid = prepared(_columns.where(table.c.uid == bindparam("u")))
+_by_uid = prepared(_columns.where(table.c.uid == bindparam("u")), key=["uid"])
 _by_name = prepared(
     _columns.where(table.c.kind == bindparam("k"), table.c.project == "", table.c.name == bindparam("n")),
+    key=["name"],
     batchable=True,
 )
 _specs = select(table.c.kind, table.c.project, table.c.name, table.c.spec).order_by(
@@ -45,25 +47,24 @@ def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
     """The paused resource and the reason, if the resource, its owner or its group is paused."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
-    concerned = [] if resource.owner is None else [_annotations_of(tx, uid=resource.owner)]
     groups = (Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str))
-    concerned += [_annotations_of(tx, group=group) for group in groups]
-    for found in concerned:
+    for key in filter(None, (resource.owner, *groups)):
+        found = _annotations_of(tx, key)
         if found is not None and PAUSED in found[1]:
             return found[0], str(found[1][PAUSED])
     return None
 
 
-def _annotations_of(tx: Tx, *, uid: str = "", group: Ref | None = None) -> tuple[Ref, Mapping[str, Any]] | None:
-    """Without reading the rest of the row, which may be damaged."""
-    if tx.kept is not None:
-        known = tx.kept.by_uid(uid) if group is None else tx.kept.find(group)
-        if known is not None:
-            return known.ref, known.annotations
-    if group is None:
-        row = tx.lookup(_by_uid, {"u": uid}, uid).first()
-    else:
-        row = tx.lookup(_by_name, {"k": group.kind, "n": group.name}, group).first()
+def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | None:
+    """Of a group or a uid, without reading the rest of the row, which may be damaged."""
+    if (cached := RESOURCES.peek(tx, key)) is not None:
+        return cached.ref, cached.annotations
+    rows = (
+        tx.execute(_by_name, {"k": key.kind, "n": key.name})
+        if isinstance(key, Ref)
+        else tx.execute(_by_uid, {"u": key})
+    )
+    row = rows.first()
     if row is None:
         return None
     return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}

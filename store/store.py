@@ -39,7 +39,13 @@ class Store:
     """The id of this server among those of a shared store."""
 
     def __init__(
-        self, engine: Engine, environment: Environment, watches: WatchTable, *, folder: Path | None = None, lock: FolderLock | None = None
+        self,
+        engine: Engine,
+        environment: Environment,
+        watches: WatchTable,
+        *,
+        folder: Path | None = None,
+        lock: FolderLock | None = None,
     ) -> None:
         self.engine = engine
         self.watches = watches

@@ -8,13 +8,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from rmctl.controllers.registry import WATCHES
 from rmctl.api.agents.relay import Relay
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.cli.server.sockets import ANYWHERE
 from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.version import VERSION

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
-from rmctl.resources.kinds.node import Node
-from rmctl.resources.records.allocation import DRAINING
-from rmctl.store.capacity import ledger
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.interruption import Interruption, InterruptionSpec
+from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption, InterruptionSpec
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import events, resources
+from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 

@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rmctl.resources.kinds.drain import Drain
 from rmctl.controllers.runtime.housekeeping import AT_ONCE
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING

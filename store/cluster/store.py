@@ -8,12 +8,11 @@ from pathlib import Path
 
 from sqlalchemy import Engine
 
-from rmctl.store.db.transaction import WatchTable
 from rmctl.store import queue
 from rmctl.store.cluster.health import Health
 from rmctl.store.cluster.writer import SharedConnection, SharedWriter
 from rmctl.store.db.lock import FolderLock
-from rmctl.store.db.transaction import Tx
+from rmctl.store.db.transaction import Tx, WatchTable
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import OutOfStep, StoreError
 from rmctl.store.store import Store
@@ -53,7 +52,9 @@ class SharedStore(Store):
     def _open_writer(self) -> tuple[SharedConnection, SharedWriter]:
         connection = self._connect()
         try:
-            writer = SharedWriter(self._environment, self.watches, connection, self._listeners, queue.write_wakes, self.health)
+            writer = SharedWriter(
+                self._environment, self.watches, connection, self._listeners, queue.write_wakes, self.health
+            )
         except BaseException:
             connection.close()
             raise

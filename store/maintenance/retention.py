@@ -7,7 +7,6 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Table, delete, func, or_, select, tuple_, update
 
-from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.store.db import meta
 from rmctl.store.db.tables import credentials, effects, events, labels, queue, resources
 from rmctl.store.db.transaction import Tx
@@ -38,9 +37,7 @@ def old_effects_of(tx: Tx, kind: str, label: str, before: float) -> Keys:
         .where(effects.c.uid.in_(owners))
         .subquery()
     )
-    old = select(ranked.c.uid, ranked.c.key).where(
-        ranked.c.completed_at < before, ranked.c.rank > KEPT_EFFECTS
-    )
+    old = select(ranked.c.uid, ranked.c.key).where(ranked.c.completed_at < before, ranked.c.rank > KEPT_EFFECTS)
     return [tuple(row) for row in tx.execute(old)]
 
 

@@ -12,7 +12,6 @@ import psycopg
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 
-from rmctl.store.db.transaction import WatchTable
 from rmctl.store import changes
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.health import TIMEOUT_SECONDS, Health
@@ -27,7 +26,7 @@ from rmctl.store.cluster.store import POLL_SECONDS, SharedStore
 from rmctl.store.db.engine import DATABASE
 from rmctl.store.db.lock import FolderLock, lock_folder
 from rmctl.store.db.schema import Schema, ensure_store_id
-from rmctl.store.db.transaction import Tx, describe_error, translate_error
+from rmctl.store.db.transaction import Tx, WatchTable, describe_error, translate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused
 

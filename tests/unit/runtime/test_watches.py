@@ -20,7 +20,7 @@ from rmctl.store.errors import ReadOnly
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.clocks import Clocked
+from tests.support.fake_environment import Clocked
 
 POOLS = (Ref("pool", "a"), Ref("pool", "b"))
 NODE = Ref("node", "n")
@@ -74,7 +74,12 @@ def test_a_bare_watch_enqueues_every_resource_of_its_controller(store_with: Open
 
 
 def test_a_watch_is_limited_by_its_mapping_its_writes_and_its_predicate(store_with: Open) -> None:
-    watch = Watches(Node, lambda _tx, node: [Ref("pool", node.status.zone)], ("status",), lambda a, b: a.status.zone != b.status.zone)
+    watch = Watches(
+        Node,
+        lambda _tx, node: [Ref("pool", node.status.zone)],
+        ("status",),
+        lambda a, b: a.status.zone != b.status.zone,
+    )
     store = store_with(kind="pool", watches=(watch, Owns(Node, when=lambda *_: False)))
     writes = (partial(set_status, zone="b"), partial(set_status, address="10.0.0.1"), WRITES["spec"])
     assert [enqueued_pools(store, write) for write in writes] == [{"b": 0}, {}, {}]

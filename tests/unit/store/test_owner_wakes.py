@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.bundle.watches import affects_bundle
 from rmctl.controllers.fleet.job_summary import summarized
+from rmctl.controllers.kinds.bundle.watches import affects_bundle
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import (
