@@ -32,6 +32,7 @@ class LeaseSpec(Spec):
 
 class LeaseStatus(Status):
     until: float | None = None
+    nodes: int = 0
 
 
 class Lease(Resource[LeaseSpec, LeaseStatus]):
@@ -45,23 +46,26 @@ from typing import ClassVar
 
 from rmctl.controllers.runtime.controller import Reader
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import condition
 from rmctl.resources.records.event import Event
 from rmctl.resources.kinds.lease import Lease, LeaseStatus
+from rmctl.resources.kinds.node import Node
 
 
 class LeaseController:
     kind: ClassVar[str] = "lease"
     places: ClassVar[bool] = False
+    watches = (Watches(Node),)
 
-    def observe(self, resource: Lease, reader: Reader) -> None:
-        return None
+    def observe(self, resource: Lease, reader: Reader) -> int:
+        return len(reader.nodes(None))
 
-    def decide(self, resource: Lease, view: None, facts: Facts) -> Decision:
+    def decide(self, resource: Lease, view: int, facts: Facts) -> Decision:
         until = resource.created_at + resource.spec.seconds
         over = facts.now >= until
         reason, words = ("Over", "is over") if over else ("Held", f"is held by {resource.spec.holder}")
-        status = LeaseStatus(until=until, conditions=(condition("Ready", not over, reason, words),))
+        status = LeaseStatus(until=until, nodes=view, conditions=(condition("Ready", not over, reason, words),))
         first = resource.status.until is None
         return Decision(
             status,
@@ -153,6 +157,18 @@ def test_its_spec_is_checked_and_changed_and_its_time_runs_out(fleet: Fleet) -> 
     assert "is over" in fleet.rmctl("why", "lease/gate").out
     assert fleet.rmctl("delete", "lease/gate").code == 0
     assert fleet.rmctl("get", "lease/gate").code == 3
+
+
+def test_it_watches_nodes_with_one_line(fleet: Fleet) -> None:
+    def nodes_seen() -> int:
+        return json.loads(fleet.rmctl("get", "lease/window", "-o", "json").out)["status"]["nodes"]
+
+    lease = {**LEASE, "metadata": {"name": "window"}}
+    assert (fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(lease)).code, nodes_seen()) == (0, 0)
+    for document in (a_document("pool", "local", a_pool()), a_document("node", "n", {"pool": "local"})):
+        applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+        assert applied.code == 0, applied.err
+    until(lambda: nodes_seen() == 1)
 
 
 def test_it_survives_a_restart_without_a_migration(fleet: Fleet) -> None:
