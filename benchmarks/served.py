@@ -20,6 +20,7 @@ from benchmarks.interpreter import configure_like_server
 from benchmarks.one_thread import BATCH, OneThread
 from rmctl.api.http.resources.batch import MAX_DOCUMENTS
 from rmctl.api.proto.translate import instance_to_wire
+from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
@@ -233,7 +234,7 @@ def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
         for first in range(0, jobs, BATCH):
             server.run(min(BATCH, jobs - first))
         server.wait(SETTLE_SECONDS)
-        Housekeeping(server.store, server.clock, Retention()).run_due()
+        Housekeeping(server.store, server.clock, Retention(), CHORES).run_due()
 
 
 def _hand_out_instances(folder: Path, workers: Workers) -> None:

@@ -6,17 +6,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from rmctl.controllers.fleet import interruptions
+from rmctl.controllers.fleet.changes import Avoid, Block, CancelDrain, RequestDrain, Unblock
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.controller import Reader
-from rmctl.controllers.runtime.decision import (
-    Block,
-    CancelDrain,
-    Decision,
-    Facts,
-    Label,
-    RequestDrain,
-    Unblock,
-)
+from rmctl.controllers.runtime.decision import Decision, Facts, Label
+from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -36,6 +31,7 @@ from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
 
@@ -49,7 +45,6 @@ AVOID_TIER_SECONDS = 180.0
 """Shorter than the drain after a recommendation, so that the tier can still be used if no other has a machine."""
 CHECK_SECONDS = 5.0
 """How often the drain and the jobs that are still on the node are looked at."""
-DRAINING = "draining"
 GONE = frozenset({"lost", "terminated", "released"})
 ENDS: Mapping[Outcome, str] = {
     "nodeGone": "the node was deleted",
@@ -85,8 +80,10 @@ class InterruptionController:
 
     kind: ClassVar[str] = "interruption"
     places: ClassVar[bool] = False
+    watches = (Watches(Node, interruptions.of_node, on=("removal",)),)
+    hooks = Hooks(spec=interruptions.sync_block, removal=interruptions.remove_block)
 
-    def observe(self, resource: Interruption, reader: Reader) -> InterruptionView:
+    def observe(self, resource: Interruption, reader: FleetReader) -> InterruptionView:
         node = reader.find(Ref("node", resource.name))
         known = {hosted.ref for hosted in resource.status.jobs}
         if not isinstance(node, Node):  # a terminated node can go before its last jobs were seen to leave
@@ -129,7 +126,7 @@ class InterruptionController:
         return _continue(resource, view, status, rule, now, is_new=is_new)
 
 
-def _find_jobs(refs: Collection[Ref], reader: Reader) -> dict[Ref, Job]:
+def _find_jobs(refs: Collection[Ref], reader: FleetReader) -> dict[Ref, Job]:
     return {ref: job for ref in sorted(refs) if isinstance(job := reader.find(ref), Job)}
 
 
@@ -206,11 +203,13 @@ def _continue(
     return Decision(
         updated(status, conditions=(_ready(view.node, status, rule),)),
         finalizers=(INTERRUPTION_FINALIZER,),
-        blocks=_block(resource, view, closed=rule != "ignore"),
-        labels=_label(view, resource.spec.kind),
-        drains=(RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else (),
+        changes=(
+            *map(Avoid, _avoided(resource, view, now) if wants_drain else ()),
+            *_block(resource, view, closed=rule != "ignore"),
+            *_label(view, resource.spec.kind),
+            *((RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else ()),
+        ),
         events=(resource.spec.event(),) if is_new else (),
-        sold_out=_avoided(resource, view, now) if wants_drain else (),
         wake=(view.node.ref, *pool) if is_new else (),
         requeue_after=0.0 if wants_drain else _next_check(view.node, status, now),
     )
@@ -229,9 +228,7 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
     return Decision(
         updated(status, outcome=outcome, jobs=(), conditions=(ready,)),
         finalizers=(),
-        blocks=blocks,
-        labels=_label(view, None),
-        drains=drains,
+        changes=(*blocks, *_label(view, None), *drains),
         events=(Event("NodeInterruptionEnded", ENDS[outcome]),) if ends_now else (),
         wake=(view.node.ref,) if ends_now and view.node is not None else (),
     )

@@ -15,6 +15,8 @@ import pytest
 
 from tests.architecture.tree import ROOT
 from tests.support.fleet import Fleet
+from tests.support.http_serving import a_document
+from tests.support.waiting import until
 
 PACKAGES = ("resources", "placement", "store", "controllers", "api", "agent", "cli", "rmctl", "migrations")
 MODEL = '''"""Lease: somebody holds something for a while."""
@@ -44,7 +46,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rmctl.controllers.runtime.controller import Reader
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import condition
@@ -58,7 +60,7 @@ class LeaseController:
     places: ClassVar[bool] = False
     watches = (Watches(Node),)
 
-    def observe(self, resource: Lease, reader: Reader) -> int:
+    def observe(self, resource: Lease, reader: FleetReader) -> int:
         return len(reader.nodes(None))
 
     def decide(self, resource: Lease, view: int, facts: Facts) -> Decision:
@@ -165,7 +167,7 @@ def test_it_watches_nodes_with_one_line(fleet: Fleet) -> None:
 
     lease = {**LEASE, "metadata": {"name": "window"}}
     assert (fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(lease)).code, nodes_seen()) == (0, 0)
-    for document in (a_document("pool", "local", a_pool()), a_document("node", "n", {"pool": "local"})):
+    for document in (a_document("pool", "local"), a_document("node", "n", {"pool": "local"})):
         applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
         assert applied.code == 0, applied.err
     until(lambda: nodes_seen() == 1)

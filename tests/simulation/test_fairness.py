@@ -11,9 +11,10 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.fleet import Fleet
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.controllers.runtime.retry import CAP_SECONDS
 from rmctl.resources import conditions
@@ -78,7 +79,13 @@ class Bench:
         fleet = Fleet(self.store)
         fleet.hydrate()
         started = self.scheduler.now
-        Passes(self.store, fleet, self.environment, {"pool": self.controller}, started_at=started).start()
+        Passes(
+            self.store,
+            FleetDomain(fleet, self.environment),
+            self.environment,
+            {"pool": self.controller},
+            started_at=started,
+        ).start()
 
     def run(self, script: Callable[[], None]) -> None:
         """Run the script as a task beside the others, until it ends."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from rmctl.controllers.warmth import warmth
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.records.allocation import DRAINING
 
 UP = ("running", "silent")
 AWAITED = ("prospective", "booting")
@@ -37,7 +38,7 @@ class SpareSeen:
 
     @property
     def ending(self) -> bool:
-        return self.node.deleting or self.node.status.terminate is not None or "draining" in self.closed
+        return self.node.deleting or self.node.status.terminate is not None or DRAINING in self.closed
 
     @property
     def effective(self) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
 from rmctl.resources.conditions import condition, merge
@@ -25,7 +26,7 @@ class Kept:
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
         self.store = Store.open(folder, self.clock, WATCHES)
-        self.upkeep = Housekeeping(self.store, self.clock, Retention())
+        self.upkeep = Housekeeping(self.store, self.clock, Retention(), CHORES)
 
     def add(self, kind: str, name: str, spec: dict[str, object], **status: object) -> Ref:
         """A resource whose state began now."""
@@ -45,7 +46,7 @@ class Kept:
 
     def left(self) -> list[str]:
         """The names of all that is left after housekeeping."""
-        self.upkeep.drop_moves()
+        self.upkeep.run_chores()
         with self.store.read() as tx:
             tx.corrupt_rows = {}
             return [one.name for kind in ("migration", "drain", "interruption") for one in resources.list_all(tx, kind)]
@@ -106,6 +107,6 @@ def test_a_bundle_goes_when_its_time_has_come(kept: Kept) -> None:
     without = kept.add("bundle", "web", a_bundle())
     for passed, left in ((59.0, [with_time, without]), (1.0, [without])):
         kept.clock.time += passed
-        kept.upkeep.drop_moves()
+        kept.upkeep.run_chores()
         with kept.store.read() as tx:
             assert [one.ref for one in resources.list_all(tx, "bundle")] == left
