@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.domain import FleetDomain
+from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.fleet.silence import SilenceDetector
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
@@ -78,7 +79,7 @@ class Manager:
             for driver in drivers
         )
         self.hearing = SilenceDetector(store, environment, self.passes.epoch)
-        self.upkeep = None if retention is None else Housekeeping(store, environment, retention)
+        self.upkeep = None if retention is None else Housekeeping(store, environment, retention, CHORES)
         self._taken_over = False
 
     def take_over(self) -> None:

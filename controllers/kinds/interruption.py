@@ -6,10 +6,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.fleet.changes import Avoid, Block, CancelDrain, RequestDrain, Unblock
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts, Label
+from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -29,6 +31,7 @@ from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
 
@@ -42,7 +45,6 @@ AVOID_TIER_SECONDS = 180.0
 """Shorter than the drain after a recommendation, so that the tier can still be used if no other has a machine."""
 CHECK_SECONDS = 5.0
 """How often the drain and the jobs that are still on the node are looked at."""
-DRAINING = "draining"
 GONE = frozenset({"lost", "terminated", "released"})
 ENDS: Mapping[Outcome, str] = {
     "nodeGone": "the node was deleted",
@@ -78,6 +80,8 @@ class InterruptionController:
 
     kind: ClassVar[str] = "interruption"
     places: ClassVar[bool] = False
+    watches = (Watches(Node, interruptions.of_node, on=("removal",)),)
+    hooks = Hooks(spec=interruptions.sync_block, removal=interruptions.remove_block)
 
     def observe(self, resource: Interruption, reader: FleetReader) -> InterruptionView:
         node = reader.find(Ref("node", resource.name))

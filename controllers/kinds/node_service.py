@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
+from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_service, with_digest
 from rmctl.controllers.messages import counted, fix_and_restart
@@ -15,6 +16,7 @@ from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.rollout import Member, Version, next_batch
 from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
+from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.service_jobs import document_on, expand_service, template_name
 from rmctl.controllers.service_nodes import is_there, selects
 from rmctl.controllers.template_rollouts import templates_to_wake
@@ -24,7 +26,6 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
@@ -41,7 +42,9 @@ from rmctl.resources.kinds.rollout import AwaitedJob, Halt, RolloutProgress
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
+from rmctl.store.specs.generations import record_images
 
 JOBS_FINALIZER = "rmctl/jobs"
 """Stays on a node service until all of its jobs are deleted."""
@@ -66,6 +69,13 @@ class ServiceView:
 class NodeServiceController:
     kind: ClassVar[str] = "node-service"
     places: ClassVar[bool] = False
+    watches = (
+        Owns(Job, when=summary_changed, debounce_seconds=lambda service: 0.2 + service.status.desired / 1000),
+        Watches(Node, on=("removal",)),
+        Watches(Pool, on=("spec",)),
+        Watches(Template, referring("node-service"), on=("spec", "removal")),
+    )
+    hooks = Hooks(status=record_images)
 
     def observe(self, resource: NodeService, reader: FleetReader) -> ServiceView:
         pools: dict[str, Pool | None] = {}
@@ -83,7 +93,7 @@ class NodeServiceController:
         used = [template] if isinstance(template, Template) and not template.deleting else []
         return ServiceView(
             nodes,
-            {job.name: job for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
+            {job.name: summarized(job) for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
             {template.name: template.spec for template in used},
             used,
             observe_change(resource, used, reader),

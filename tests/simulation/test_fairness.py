@@ -13,6 +13,7 @@ import pytest
 
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.controllers.runtime.retry import CAP_SECONDS
@@ -67,7 +68,7 @@ class Bench:
     def __init__(self, seed: int, *, seconds: float) -> None:
         self.scheduler = Punctual(seed, drift=0.0)
         self.environment = Simulated(self.scheduler, "server")
-        self.store = Store.in_memory(self.environment)
+        self.store = Store.in_memory(self.environment, WATCHES)
         self.controller = Counted(self.scheduler, seconds=seconds)
         self.errors: list[BaseException] = []
 

@@ -28,6 +28,7 @@ from rmctl.controllers.kinds.job import (
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
 from rmctl.controllers.kinds.job.view import JobView, observe
+from rmctl.controllers.kinds.job.watches import JOB_HOOKS, JOB_WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.kinds.job import Job
 from rmctl.store.resource_rows import changed
@@ -44,6 +45,8 @@ class JobController:
 
     kind: ClassVar[str] = "job"
     places: ClassVar[bool] = True
+    watches = JOB_WATCHES
+    hooks = JOB_HOOKS
 
     def observe(self, resource: Job, reader: FleetReader) -> JobView:
         return observe(resource, reader)

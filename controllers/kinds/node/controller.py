@@ -22,6 +22,7 @@ from rmctl.controllers.kinds.node import (
     schedulable,
     termination,
 )
+from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence
@@ -89,6 +90,8 @@ class NodeView:
 class NodeController:
     kind: ClassVar[str] = "node"
     places: ClassVar[bool] = False
+    watches = NODE_WATCHES
+    hooks = NODE_HOOKS
 
     def observe(self, resource: Node, reader: FleetReader) -> NodeView:
         pool = reader.find(Ref("pool", resource.spec.pool))

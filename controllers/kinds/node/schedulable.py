@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from rmctl.controllers.fleet.changes import Block, Unblock
 from rmctl.controllers.kinds.node.lifecycle import Liveness
 from rmctl.controllers.kinds.node.machine import is_ordered
-from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
 """The reason in the words of the placer, and who set it: empty for this controller."""
@@ -89,7 +89,7 @@ def schedulable_condition(node: Node, rows: Sequence[NoSchedule], capacity: Mapp
             return condition(
                 "Schedulable", False, "Cordoned", f"is cordoned{why}. `rmctl uncordon {node.name}` allows new jobs"
             )
-        case ("draining", _, _):
+        case (reason, _, _) if reason == DRAINING:
             opens = f"`rmctl uncordon {node.name}` ends that"
             return condition("Schedulable", False, "Draining", f"takes no new jobs because of {by}. {opens}")
         case ("dedicated", _, tenant):

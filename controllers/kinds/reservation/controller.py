@@ -18,6 +18,7 @@ from rmctl.controllers.kinds.reservation.placers import (
     rebook_in_place,
 )
 from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, Occupied, Preemptible, Room, named
+from rmctl.controllers.kinds.reservation.watches import RESERVATION_HOOKS, RESERVATION_WATCHES
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -66,6 +67,8 @@ class ReservationView:
 class ReservationController:
     kind: ClassVar[str] = "reservation"
     places: ClassVar[bool] = True
+    watches = RESERVATION_WATCHES
+    hooks = RESERVATION_HOOKS
 
     def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
         pool = reader.find(Ref("pool", resource.spec.pool))

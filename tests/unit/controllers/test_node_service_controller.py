@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.kinds.node_service import NodeServiceController, ServiceView
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.resources import conditions
@@ -68,7 +69,8 @@ class Stage:
         return self
 
     def run(self) -> Decision:
-        view = ServiceView(tuple(self.nodes.values()), dict(self.jobs), self.templates)
+        jobs = {name: summarized(job) for name, job in self.jobs.items()}
+        view = ServiceView(tuple(self.nodes.values()), jobs, self.templates)
         decision = NodeServiceController().decide(self.service, view, Facts(now=NOW))
         assert isinstance(decision.status, NodeServiceStatus)
         self.status = decision.status

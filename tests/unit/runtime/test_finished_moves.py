@@ -7,10 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.fleet.retention import CHORES
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
 from rmctl.resources.conditions import condition, merge
 from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.tables import resources as table
@@ -22,8 +25,8 @@ from tests.support.fake_environment import Clocked
 class Kept:
     def __init__(self, folder: Path) -> None:
         self.clock = Clocked()
-        self.store = Store.open(folder, self.clock)
-        self.upkeep = Housekeeping(self.store, self.clock, Retention())
+        self.store = Store.open(folder, self.clock, WATCHES)
+        self.upkeep = Housekeeping(self.store, self.clock, Retention(), CHORES)
 
     def add(self, kind: str, name: str, spec: dict[str, object], **status: object) -> Ref:
         """A resource whose state began now."""
@@ -43,7 +46,7 @@ class Kept:
 
     def left(self) -> list[str]:
         """The names of all that is left after housekeeping."""
-        self.upkeep.drop_moves()
+        self.upkeep.run_chores()
         with self.store.read() as tx:
             tx.corrupt_rows = {}
             return [one.name for kind in ("migration", "drain", "interruption") for one in resources.list_all(tx, kind)]
@@ -75,7 +78,7 @@ def test_after_a_day_all_that_is_over_goes(kept: Kept) -> None:
     kept.clock.time += DAY_SECONDS - 1
     kept.migration("new", job="x/primary/y")
     assert kept.left() == ["new", "old", "under-way", "node-a", "node-b", "node-c", "node-d"]
-    kept.store.write(partial(ledger.unblock, node="node-a", reason=ledger.DRAINING, cause="drain/node-a"))
+    kept.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause="drain/node-a"))
     kept.clock.time += 2
     assert kept.left() == ["new", "under-way", "node-b", "node-d"]
 
@@ -85,7 +88,7 @@ def test_a_drain_stays_while_it_keeps_its_node_closed(kept: Kept) -> None:
     drain = kept.add("drain", "node-a", {"node": "node-a"}, phase="done")
     kept.clock.time += 2 * DAY_SECONDS
     assert kept.left() == ["node-a"]
-    kept.store.write(partial(ledger.unblock, node="node-a", reason=ledger.DRAINING, cause=str(drain)))
+    kept.store.write(partial(ledger.unblock, node="node-a", reason=DRAINING, cause=str(drain)))
     assert kept.left() == []
 
 
@@ -104,6 +107,6 @@ def test_a_bundle_goes_when_its_time_has_come(kept: Kept) -> None:
     without = kept.add("bundle", "web", a_bundle())
     for passed, left in ((59.0, [with_time, without]), (1.0, [without])):
         kept.clock.time += passed
-        kept.upkeep.drop_moves()
+        kept.upkeep.run_chores()
         with kept.store.read() as tx:
             assert [one.ref for one in resources.list_all(tx, "bundle")] == left

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 from sqlalchemy import insert
 
+from rmctl.controllers.fleet.retention import CHORES
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -58,7 +60,7 @@ class Books:
 @pytest.fixture
 def books(tmp_path) -> Iterator[Books]:
     clock = Clocked(MIDNIGHT)
-    with closing(Store.open(tmp_path, clock, synchronous="OFF")) as store:
+    with closing(Store.open(tmp_path, clock, WATCHES, synchronous="OFF")) as store:
         yield Books(store, clock)
 
 
@@ -106,5 +108,5 @@ def test_old_rows_are_dropped(books):
 
 
 def test_housekeeping_keeps_the_record(books):
-    Housekeeping(books.store, Clocked(MIDNIGHT), Retention()).run_due()
+    Housekeeping(books.store, Clocked(MIDNIGHT), Retention(), CHORES).run_due()
     assert books.read(usage.peaks, 3600, 1) == {"p": [Room(8000, 0)]}
