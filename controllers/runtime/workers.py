@@ -17,7 +17,7 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, TransactionLost
 from rmctl.store.store import Store
 
-log = structlog.get_logger("rmctl.crew")
+log = structlog.get_logger("rmctl.workers")
 C = TypeVar("C")
 POLL_SECONDS = 5.0
 """The dispatcher polls the store this often, even if no transaction reported that something is due."""
@@ -37,7 +37,7 @@ class ClaimSource(Generic[C]):
 class WorkerPool(Generic[C]):
     """Runs `work` in several workers as long as there are claims; `work` calls `pop` until it returns nothing.
 
-    The writer calls `applies`, `ride` and `committed` (a `CommitHook`): keys are claimed in the same transaction that
+    The writer calls `applies`, `run` and `committed` (a `CommitHook`): keys are claimed in the same transaction that
     made them due, which saves a commit. A dispatcher covers keys that become due later, and polls. A worker that leaves
     claims behind wakes the next one.
     """

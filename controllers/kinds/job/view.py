@@ -98,7 +98,7 @@ class Sibling:
 
 @dataclass(frozen=True)
 class JobView:
-    """`fleet` is shared: read it only under the planning lock, and leave it unchanged."""
+    """`fleet` is shared: read it only inside the write transaction, and leave it unchanged."""
 
     pool: Pool | None = None
     allocations: Sequence[Allocation] = ()
