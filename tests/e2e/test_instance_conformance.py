@@ -57,6 +57,13 @@ class Provider(NamedTuple):
         tier |= {"name": "cloud", "kind": self.kind, "scaleOut": "elastic", "launchMode": "spot"}
         self.apply("pool", "cloud", {"tiers": [{**tier, "candidateInstanceTypes": [shape]}]})
 
+    def await_catalog(self) -> None:
+        """After a lookup that timed out, the tier would launch without knowing the zones of its subnets."""
+        until(
+            lambda: get(self.fleet, "pool/cloud").get("status", {}).get("tiers", ()),
+            lambda tiers: any(tier.get("catalog", {}).get("refreshedAt") for tier in tiers),
+        )
+
     def apply_bundle(self, name: str, spec: dict[str, Any] | None = None, **job: Any) -> None:
         entry = {"jobName": "app", "command": ["sleep", "1000"], **job}
         self.apply("bundle", name, {"pool": "cloud", "jobs": [entry], **(spec or {})})
@@ -110,6 +117,7 @@ def provider(request: pytest.FixtureRequest) -> Iterator[Provider]:
 @pytest.mark.parametrize("provider", ["aws", "oci"], indirect=True)
 def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
     provider.apply_tier(containers=True, labels={"team": "video"})
+    provider.await_catalog()
     provider.apply_bundle("first", SAME_AZ, requirements={"requiredCapabilities": ["fast"], **HALF_A_T4})
     instances = provider.launched(2)
     assert sorted(made.request.zone for made in instances) == ZONES[provider.kind]

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.messages import display_name
 from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.resting import refused_by_node, rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
-from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.kinds.job.view import Sibling, placement_request
 from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
@@ -34,6 +34,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.explain.explanation import after_lost_races, drawn, no_machines, own_ports, own_reservations
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
+from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
@@ -91,7 +92,10 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_for_primary(builder)
     if builder.status.data_node is not None and builder.status.data_node not in builder.view.nodes:
         return _wait_for_data(builder)
-    return _place(builder, pool)
+    placed = _place(builder, pool)
+    if placed.reserved and (primaries := _primaries_to_retry(builder)):
+        return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(wake=primaries))
+    return placed
 
 
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
@@ -158,12 +162,29 @@ def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
     """Whether this is the first plan of a backup that must keep away from a primary without a plan."""
+    return not builder.status.plans and any(primary.untried for primary in _primaries_to_avoid(builder))
+
+
+def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
+    """The capacity that a backup has found may be new to its pending primaries, so it yields to them once.
+
+    A primary does not avoid its backup, and would otherwise be scheduled next to it.
+    """
+    primaries = _primaries_to_avoid(builder)
+    ready = conditions.find(builder.status.conditions, "Ready") if primaries else None
+    if ready is not None and ready.reason == "Starting" and builder.status.planned_at is not None:
+        return ()
+    return tuple(job.ref for job in primaries if job.waits and job.planned_at not in (None, builder.now))
+
+
+def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
+    """Only for a backup that has never run."""
     spec = builder.job.spec
-    if spec.role != "backup" or builder.status.ever_ran or builder.status.plans:
-        return False
+    if spec.role != "backup" or builder.status.ever_ran:
+        return []
     if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
-        return False
-    return any(other.untried for other in builder.view.siblings if other.mate.spec.role == "primary")
+        return []
+    return [sibling for sibling in builder.view.siblings if sibling.mate.spec.role == "primary"]
 
 
 def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
@@ -435,7 +456,7 @@ def _jobs_to_wake(builder: DecisionBuilder, *, only_untried: bool = False) -> tu
     for other in builder.view.siblings:
         theirs = other.mate.spec
         grouped = theirs.role == spec.role and theirs.job_name in spec.co_locate_with
-        backup = spec.role == "primary" and theirs.role == "backup" and other.untried
+        backup = spec.role == "primary" and theirs.role == "backup"
         if other.waits and (grouped or backup) and (other.untried or not only_untried):
             refs.append(other.ref)
     return tuple(refs)

@@ -84,6 +84,7 @@ class Sibling:
     untried: bool = False
     waits: bool = False
     """It is pending and may be placed."""
+    planned_at: float | None = None
     serves: bool = True
     """It is ready, or will not be soon: waiting for it would not help."""
     node: str | None = None
@@ -377,6 +378,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         Mate(job.ref, job.spec),
         untried=untried,
         waits=waits,
+        planned_at=status.planned_at,
         serves=not comes or (ready is not None and ready.status == "True"),
         node=status.node,
         moves=moves,
