@@ -225,6 +225,8 @@ class Scheduler:
             self._advance()
         if self._sleeping and self.random.random() < self.drift:
             self._advance()
+            if not self._ready:  # a scheduled call has killed the processes of all ready tasks
+                return self._next()
         number = int(self.random.random() * len(self._ready))
         self._ready[number], self._ready[-1] = self._ready[-1], self._ready[number]
         return self._ready.pop()

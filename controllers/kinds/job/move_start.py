@@ -82,7 +82,7 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
         return move_steps.with_fields(builder, reason="waits until it has started")
     builder = move_steps.with_fields(builder, source=builder.wanted, source_node=state.row.node)
     answer = permits.ask(builder, request_of(builder))
-    if isinstance(answer, Wait) and _may_last(answer):
+    if isinstance(answer, Wait) and may_last(answer):
         return _wait_without_target(builder, answer)
     if move.phase == "pending":
         builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
@@ -94,17 +94,16 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
     return move_steps.with_fields(builder, reason=f"waits for a place: {target}")
 
 
-def _may_last(answer: Wait) -> bool:
+def may_last(answer: Wait) -> bool:
     """Whether the move should hold no target meanwhile: the job that it is waiting for may need that capacity."""
     return answer.reason != "Busy" or answer.job.status.phase == "pending"
 
 
 def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuilder:
-    move, migration, reason = (
-        move_steps.current_move(builder),
-        move_steps.migration_of(builder),
-        explain(answer, "move"),
-    )
+    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
+    reason = explain(answer, "update" if move.is_replacement else "move")
+    if move.is_replacement:  # the update begins another one when it may
+        return move_steps.end(builder, "aborted", reason)
     if answer.reason == "RunningToCompletion" and answer.job.uid == builder.job.uid:
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_steps.end(builder, "aborted", reason)
@@ -203,11 +202,13 @@ def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
                 claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
                 events=(Event("JobUpdated", f"does not move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
-    if move.is_replacement or move_group.have_left(builder, move):
+    if not move.is_replacement and move_group.have_left(builder, move):
         return builder
     answer = permits.ask(builder, request_of(builder))
-    unusable = is_drained(builder, move.target_node or "") or (isinstance(answer, Wait) and _may_last(answer))
-    return move_steps.start_over(builder) if unusable else builder
+    if isinstance(answer, Wait) and may_last(answer):
+        return move_steps.start_over(builder)
+    is_target_drained = not move.is_replacement and is_drained(builder, move.target_node or "")
+    return move_steps.start_over(builder) if is_target_drained else builder
 
 
 def _launch_problem(builder: DecisionBuilder, name: str) -> str:

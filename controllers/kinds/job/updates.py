@@ -98,6 +98,9 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
             return builder.deferring(request.cause, "ReplacementFailed", failed.reason)
         if not permits.is_ready(builder):
             return None
+        answer = permits.ask(builder, replace(request, overlap=strategy == "overlap"))
+        if isinstance(answer, Wait) and move_start.may_last(answer):
+            return permits.wait(builder, request.cause, answer)
     if move is None:
         begun = move_start.begin_replacement(builder, strategy)
         if begun is None:

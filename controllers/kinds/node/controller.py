@@ -130,7 +130,7 @@ class NodeController:
         life = lifecycle.assess_liveness(
             node, view.facts, rules, view.silence, started=view.server_started_at, now=facts.now
         )
-        terminated_at = machine.terminated_at(view.effects)
+        terminated_at = machine.ended_at(view.effects, has_connected=view.facts is not None)
         life = lifecycle.give_up(node, life, facts.now, terminated_at=terminated_at, occupied=bool(view.allocations))
         awaited = None
         if machine.is_ordered(node) and view.facts is None:

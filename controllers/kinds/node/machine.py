@@ -55,6 +55,13 @@ def is_refused(effects: Effects) -> bool:
     return launch is not None and launch.state == "rejected"
 
 
+def ended_at(effects: Effects, *, has_connected: bool) -> float | None:
+    """When the node's instance was known to be gone. It may have run jobs while its launch was still unconfirmed."""
+    if has_connected and is_refused(effects):
+        return effects[LAUNCH_KEY].completed_at
+    return terminated_at(effects)
+
+
 def terminated_at(effects: Effects) -> float | None:
     """When the provider confirmed the termination."""
     termination = last_termination(effects.values())
