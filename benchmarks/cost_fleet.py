@@ -12,7 +12,7 @@ from unittest.mock import patch
 from benchmarks.cost_prices import InstanceType, Rental
 from benchmarks.cost_workloads import DAY, HOUR, Job
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.reports import Welcomed
 from rmctl.controllers.fleet import silence
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
@@ -21,7 +21,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines import audit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime import passes, workers
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -34,6 +34,7 @@ from rmctl.store.store import Store
 from tests.simulation.cloud import CloudWorld, Made, Odds, Order, SimulatedCloud
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_bundle, a_job_entry
 
 BOOT_SECONDS, IDLE_SECONDS = 120, 600
@@ -86,9 +87,9 @@ class Fleet:
         self._agents: dict[str, Agent] = {}
         odds = Odds(least_boot_seconds=BOOT_SECONDS)
         self.cloud = CloudWorld(self._environment, odds, create=self._launched, destroy=self._terminated)
-        self.store = Store.in_memory(self._environment)
+        self.store = Store.in_memory(self._environment, WATCHES)
         self.connections = Connections()
-        self.facts = AgentFacts(self.store, machine_token=_join_token)
+        self.facts = UnbatchedFacts(self.store, machine_token=_join_token)
 
     @property
     def finished(self) -> bool:

@@ -12,6 +12,7 @@ from benchmarks.floor import describe_floor, floor_of
 from benchmarks.peers import Peer, peer
 from benchmarks.raw import raw_store, raw_writes
 from rmctl.controllers.manager import Manager
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
@@ -63,7 +64,7 @@ class Cycles:
 
     def __init__(self, folder: Path, flight: int, keys: int) -> None:
         environment = Threads()
-        self.store = Store.open(folder, environment)
+        self.store = Store.open(folder, environment, WATCHES)
         self.flight = flight
         self._manager = Manager(
             self.store,

@@ -14,13 +14,12 @@ from typing import Any, NamedTuple
 
 from benchmarks.figures import Figure, busy_seconds
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.report_batch import Report
-from rmctl.api.agents.reports import AgentFacts
+from rmctl.api.agents.reports import Report
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.providers.agents import AgentDriver, Connections
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.passes import GATHER_SECONDS, Passes
@@ -30,6 +29,7 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fake_agents import credential_of, prepare
 
@@ -78,7 +78,7 @@ class OneThread:
         controllers: Iterable[Any] = CONTROLLERS,
     ) -> None:
         clock = self.clock = Stepped()
-        self.store = Store.open(folder, clock)
+        self.store = Store.open(folder, clock, WATCHES)
         names = [f"node-{number}" for number in range(nodes)]
         prepare(self.store, names)
         self.fleet = Fleet(self.store)
@@ -97,7 +97,7 @@ class OneThread:
         self._workers = EffectWorkers(self.store, FleetDomain(self.fleet, clock), clock, driver, started_at=clock.time)
         self.passes.start()
         self._workers.start()
-        self.facts = AgentFacts(self.store)
+        self.facts = UnbatchedFacts(self.store)
         self._commands: list[tuple[str, Command]] = []
         inventory = Inventory(int(vcpu * 1000), int(vcpu), 1 << 20, drivers=(Driver("process"),))
         for name in names:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from functools import cache, lru_cache
 from itertools import zip_longest
 from typing import Any, NamedTuple, TypeVar
@@ -15,10 +14,10 @@ from sqlalchemy import bindparam, or_, select, update
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.custom import DefinedStatus
-from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
+from rmctl.store.db.cached_resources import CachedResources
 from rmctl.store.db.json_text import json_text
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, resources
@@ -48,16 +47,15 @@ _uid = prepared(
 )
 _UIDS = tuple(f"u{number}" for number in range(16))
 _by_uids = prepared(select(resources).where(resources.c.uid.in_([bindparam(name) for name in _UIDS])))
-_jobs = select(resources).where(resources.c.kind == "job")
-_all_jobs = prepared(_jobs.order_by(resources.c.project, resources.c.name))
-_job = prepared(_jobs.where(resources.c.uid == bindparam("u")))
+_of_kind = select(resources).where(resources.c.kind == bindparam("k"))
+_all_of_kind = prepared(_of_kind.order_by(resources.c.project, resources.c.name))
+_by_uid = prepared(_of_kind.where(resources.c.uid == bindparam("u")))
 _last = prepared(
     select(changes.c.document)
     .where(changes.c.uid == bindparam("u"), changes.c.kind == bindparam("k"))
     .order_by(changes.c.revision.desc())
     .limit(1)
 )
-_update = prepared(update(resources).where(resources.c.uid == bindparam("b_uid")))
 
 
 class Texts(NamedTuple):
@@ -188,6 +186,9 @@ def resource_of(row: Any, earlier: AnyResource | None = None) -> AnyResource:
     )
 
 
+RESOURCES = CachedResources(parse=resource_of, serialize=row_of)
+
+
 def cached(parse: Callable[[Any, str], T]) -> Callable[[Any, str], T]:
     """Cache a parser of short texts. Its readers share the values, which are frozen or never changed."""
     fast = lru_cache(CACHED_TEXTS)(parse)
@@ -212,25 +213,9 @@ def parse_plain(_model: Any, text: str) -> Any:
     return json.loads(text)
 
 
-def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T, ...]:
-    """Read rows, skip corrupt ones and record them in `tx.corrupt_rows`. Raises Corrupt if that is None."""
-    all_ = list(rows)
-    with suppress(Corrupt):
-        return tuple(map(read, all_))
-    found = []
-    for row in all_:
-        try:
-            found.append(read(row))
-        except Corrupt as error:
-            if tx.corrupt_rows is None:
-                raise
-            tx.corrupt_rows[error.ref] = None
-    return tuple(found)
-
-
-def list_pending_jobs(tx: Tx) -> tuple[AnyResource, ...]:
-    """The pending jobs of all pools, by project and name. Others are only verified: raises Corrupt."""
-    return tuple(resource_of(row) for row in tx.execute(_all_jobs) if _is_pending(verified(row)))
+def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
+    """The resources of a kind in the phase `pending`, by project and name. Others are only verified: raises Corrupt."""
+    return tuple(resource_of(row) for row in tx.execute(_all_of_kind, {"k": kind}) if _is_pending(verified(row)))
 
 
 def _is_pending(row: Any) -> bool:
@@ -238,10 +223,10 @@ def _is_pending(row: Any) -> bool:
     return may_be and json.loads(row.status).get("phase") in (None, "pending")
 
 
-def find_job_status(tx: Tx, uid: str) -> JobStatus | None:
+def find_status(tx: Tx, kind: str, uid: str) -> Status | None:
     """Without the spec, which takes most of the time to parse. Raises Corrupt."""
-    row = tx.execute(_job, {"u": uid}).first()
-    return None if row is None else JobStatus.model_validate_json(verified(row).status)
+    row = tx.execute(_by_uid, {"k": kind, "u": uid}).first()
+    return None if row is None else registry.stored_kind(kind).status.model_validate_json(verified(row).status)
 
 
 def find_living(tx: Tx, uids: Sequence[str]) -> set[str]:
@@ -268,9 +253,7 @@ def repair_rows(tx: Tx, ref: Ref) -> None:
         if checksum(row._mapping) != row.checksum:
             values = _salvaged(tx, row)
             values["checksum"] = checksum({**values, "generation": row.generation})
-            tx.write(_update, {**values, "b_uid": row.uid})
-            if tx.kept is not None:
-                tx.kept.remove(Ref(row.kind, row.name, row.project))
+            tx.write(update(resources).where(resources.c.uid == row.uid).values(values))
 
 
 def _salvaged(tx: Tx, row: Any) -> dict[str, Any]:

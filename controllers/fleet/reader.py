@@ -13,7 +13,6 @@ from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.image_pin import ImagePin
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import NodeService
@@ -21,15 +20,15 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
 from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, resources
-from rmctl.store.capacity import device_bookings, ledger, move_slots, volumes
+from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
 from rmctl.store.db.transaction import Tx
-from rmctl.store.moving import machines
 from rmctl.store.pauses import PAUSED
 from rmctl.store.specs import generations
 

@@ -14,6 +14,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.placement_requests import policy_of
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -34,6 +35,8 @@ from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
+from rmctl.store.capacity.machines import forget_sold_out
+from rmctl.store.catalogs import drop as drop_catalogs
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
 HOUR = 3600.0
@@ -84,6 +87,10 @@ class PoolView:
 class PoolController:
     kind: ClassVar[str] = "pool"
     places: ClassVar[bool] = False
+    hooks = Hooks[Pool](
+        spec=lambda tx, pool: forget_sold_out(tx, pool.name),  # the provider may accept the new spec
+        removal=lambda tx, pool: drop_catalogs(tx, pool.name),
+    )
 
     def observe(self, resource: Pool, reader: FleetReader) -> PoolView:
         spares = reader.find(Ref("spare-pool", resource.name))

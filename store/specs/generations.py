@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -12,11 +12,10 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.image_pin import ImagePin
-from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin
+from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import Resource
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import deleted_resources as deleted_table
@@ -29,11 +28,9 @@ KEPT = 10
 """Generations of one resource, with the present one."""
 MAX_PINS_PER_ENTRY = KEPT
 KEPT_DELETED_SECONDS = 86_400.0
-OPERATIONS = frozenset({"migration", "drain", "interruption"})
-"""Kinds that do something once. They have no history, and neither have jobs, which belong to their bundle."""
-WITHOUT_HISTORY = OPERATIONS | {"job"}
-NOT_RESTORED = WITHOUT_HISTORY | {"node"}
-"""The agent of a node creates it again when it connects."""
+OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
+WITHOUT_HISTORY = OPERATIONS | {kind.name for kind in KINDS if not kind.applied}
+NOT_RESTORED = WITHOUT_HISTORY | {kind.name for kind in KINDS if kind.has_agent}
 AnyResource = Resource[Any, Any]
 
 
@@ -86,10 +83,15 @@ _trim = prepared(
 _of_uid = prepared(select(table).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc()))
 _later = table.alias()
 _repeated = exists().where(
-    _later.c.uid == table.c.uid, _later.c.spec == table.c.spec, _later.c.generation > table.c.generation
+    table.c.uid == bindparam("u"),
+    _later.c.uid == bindparam("u"),
+    _later.c.spec == table.c.spec,
+    _later.c.generation > table.c.generation,
 )
 _undone = prepared(
-    select(table).where(table.c.uid == bindparam("u"), table.c.undone_at.is_not(None), ~_repeated), batchable=True
+    select(table).where(table.c.uid == bindparam("u"), table.c.undone_at.is_not(None), ~_repeated),
+    key=["uid"],
+    batchable=True,
 )
 _origin = prepared(
     select(table.c.at, table.c.repeats, undo_guards.c.id, undo_guards.c.ended_at)
@@ -122,9 +124,9 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
-    tx.defer(_insert, values, resource.uid)
+    tx.defer(_insert, values)
     if resource.generation > KEPT:
-        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT}, resource.uid)
+        tx.defer(_trim, {"b_uid": resource.uid, "b_oldest": resource.generation - KEPT})
 
 
 def close(tx: Tx, old: AnyResource) -> None:
@@ -144,7 +146,6 @@ def close(tx: Tx, old: AnyResource) -> None:
             "ready_at": ready_since(old),
             "problem": problem(old),
         },
-        old.uid,
     )
 
 
@@ -159,19 +160,16 @@ def problem(resource: AnyResource) -> str:
 
 
 def note_status(tx: Tx, old: AnyResource, new: AnyResource) -> None:
-    """Record since when a generation was ready that is not ready any more, and its image digests.
-
-    While a generation is ready, its condition says since when.
-    """
+    """Record since when a generation was ready, once its condition no longer says so."""
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)
-    if isinstance(new, Bundle | NodeService) and any(pin.digest for pin in new.status.images):
-        is_recorded = old.status.images == new.status.images and old.status.observed_generation == new.generation
-        if not is_recorded:
-            _record_images(tx, new, [pin for pin in new.status.images if pin.digest])
 
 
-def _record_images(tx: Tx, owner: AnyResource, current: Sequence[ImagePin]) -> None:
+def record_images(tx: Tx, old: AnyResource, owner: AnyResource) -> None:
+    """A status hook for kinds with image pins in `status.images`: records their digests with the generation."""
+    current = [pin for pin in owner.status.images if pin.digest]
+    if not current or (old.status.images == owner.status.images and old.status.observed_generation == owner.generation):
+        return
     recorded = {row.generation: row.images for row in tx.execute(_images, {"u": owner.uid})}
     if owner.generation not in recorded:
         close(tx, owner)
@@ -214,7 +212,7 @@ def list_undone(tx: Tx, resource: AnyResource) -> tuple[Generation, ...]:
     """The generations that were undone, and whose spec no later one repeats. Unordered."""
     if resource.ref.kind in WITHOUT_HISTORY or resource.generation == 1:
         return ()
-    return tuple(_read(tx.lookup(_undone, {"u": resource.uid}, resource.uid)))
+    return tuple(_read(tx.execute(_undone, {"u": resource.uid})))
 
 
 def origin(tx: Tx, resource: AnyResource) -> Origin:

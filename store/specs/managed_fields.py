@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from sqlalchemy import bindparam, delete, select
+from sqlalchemy import bindparam, select
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document, canonical
@@ -17,19 +17,23 @@ from rmctl.store.db.transaction import Tx
 WHOLE = "\x01"
 """Prefix of a manager's name in rows with its whole last apply. Names of managers cannot contain it."""
 
-_find = prepared(select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")))
-_all = prepared(select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")), batchable=True)
+_find = prepared(
+    select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")),
+    key=["uid", "manager"],
+)
+_all = prepared(
+    select(table.c.manager, table.c.document).where(table.c.uid == bindparam("u")), key=["uid"], batchable=True
+)
 _put = insert(table)
 _upsert = prepared(
     _put.on_conflict_do_update(
         index_elements=["uid", "manager"], set_={"document": _put.excluded.document, "at": _put.excluded.at}
     )
 )
-_delete = prepared(delete(table).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")))
 
 
 def find(tx: Tx, uid: str, manager: str) -> Document | None:
-    text = tx.lookup(_find, {"u": uid, "m": manager}, (uid, manager)).scalar_one_or_none()
+    text = tx.execute(_find, {"u": uid, "m": manager}).scalar_one_or_none()
     if text is None:
         return None
     document: Document = json.loads(text)
@@ -43,20 +47,16 @@ def put(tx: Tx, uid: str, manager: str, document: Document) -> None:
 def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
     """Store documents that are canonical JSON already, by manager."""
     for manager, text in rows.items():
-        tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now}, uid, (uid, manager))
-
-
-def forget(tx: Tx, uid: str, manager: str) -> None:
-    tx.write(_delete, {"u": uid, "m": manager})
+        tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now})
 
 
 def texts(tx: Tx, uid: str) -> dict[str, str]:
     """The rows of `everything`, not yet parsed."""
-    return dict(sorted(tx.lookup(_all, {"u": uid}, uid)))
+    return dict(sorted(tx.execute(_all, {"u": uid})))
 
 
 def expect_texts(expected: ReadSet, uid: str) -> None:
-    expected.add(_all, {"u": uid}, uid)
+    expected.add(_all, {"u": uid})
 
 
 def managers(tx: Tx, uid: str) -> dict[str, Document]:

@@ -7,12 +7,11 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from rmctl.api.agents.reports import AgentFacts
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -26,6 +25,7 @@ from tests.crash.outside import Outside
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler, SimTask
 from tests.simulation.server import Promised
+from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_pool
 
 NODES = ("n1", "n2")
@@ -114,9 +114,9 @@ class Life:
         DROPPED.append(self)
 
     def _boot(self) -> None:
-        self.store = Store.open(self.folder / "data", self.environment, synchronous="OFF")
+        self.store = Store.open(self.folder / "data", self.environment, WATCHES, synchronous="OFF")
         connections = Connections(lambda: Promised(self.environment.signal()))
-        facts = AgentFacts(self.store, machine_token=join_token)
+        facts = UnbatchedFacts(self.store, machine_token=join_token)
         drivers: list[EffectDriver] = [AgentDriver(connections)]
         if self.cloud is not None:
             drivers.append(MachineDriver(self.cloud, self.environment, fleet="fleet", join_token=join_token))
@@ -138,7 +138,7 @@ class Life:
         if self.cloud is not None:
             self.environment.spawn("machines", partial(self._boot_machines, self.cloud, facts, connections))
 
-    def _boot_machines(self, cloud: DurableCloud, facts: AgentFacts, connections: Connections) -> None:
+    def _boot_machines(self, cloud: DurableCloud, facts: UnbatchedFacts, connections: Connections) -> None:
         """Start the agent of each machine that stands."""
         assert self.store is not None
         started: set[str] = set()

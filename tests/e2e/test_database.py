@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
-from rmctl.store.db.tables import schema
+from rmctl.store.db.tables import metadata as schema
 from rmctl.store.store import Store
 from tests.architecture.tree import ROOT
 from tests.support.builders import POOL, a_bundle, a_pool
@@ -42,7 +43,7 @@ def test_the_page_tells_every_table_and_every_column() -> None:
 
 @pytest.mark.req("T58")
 def test_another_process_reads_what_was_just_committed_while_the_server_has_the_file_open(tmp_path: Path) -> None:
-    store = Store.open(tmp_path, Clocked())
+    store = Store.open(tmp_path, Clocked(), WATCHES)
     store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     store.write(lambda tx: ledger.set_room(tx, "node-a", "local", {"vcpu": (4000, 3000)}))
     store.write(lambda tx: resources.create(tx, Ref("bundle", "ch-1", "default"), a_bundle()))

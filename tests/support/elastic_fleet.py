@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.reports import AgentFacts, Welcomed
+from rmctl.api.agents.reports import Welcomed
 from rmctl.api.http.explain import why
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
@@ -24,7 +24,7 @@ from rmctl.controllers.providers.agents import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
-from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
@@ -38,7 +38,7 @@ from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.store import Store
 from tests.simulation.cloud import Made
-from tests.support.agent_facts import hurry
+from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
 
@@ -161,7 +161,7 @@ class ElasticFleet:
             self._connect(agent)
 
     def _start_server(self) -> None:
-        self.store = Store.open(self._directory, self.clock, synchronous="OFF")
+        self.store = Store.open(self._directory, self.clock, WATCHES, synchronous="OFF")
         self._connections = Connections(partial(InlinePromise, self._obey))
         machines = MachineDriver(self._client, self.clock, fleet=FLEET, join_token=join_token)
         drivers = [InlineAgentDriver(AgentDriver(self._connections)), machines]
@@ -171,7 +171,7 @@ class ElasticFleet:
         self.manager.take_over()
         self.manager.fleet.hydrate()
         self.store.add_commit_hook(self.manager.passes)
-        self.facts = AgentFacts(self.store, machine_token=join_token)
+        self.facts = UnbatchedFacts(self.store, machine_token=join_token)
 
     def apply(self, name: str, document: Document) -> None:
         """Create a resource, or set these fields of its spec."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rmctl.controllers.expansion import BUNDLE_LABEL, run_fingerprint, template_names
+from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.peers import restarting_peers
 from rmctl.controllers.undo_rules import Change, observe_change
@@ -51,7 +52,7 @@ class BundleView:
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
-    jobs = tuple(job for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
+    jobs = tuple(summarized(job) for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
     named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
     used = [template for template in named if isinstance(template, Template) and not template.deleting]
     templates = {template.name: template.spec for template in used}

@@ -18,7 +18,6 @@ from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.placement import FleetView, Request
-from rmctl.placement.filters import DRAINING
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
@@ -31,7 +30,7 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.move_slot import MoveSlot
 
@@ -84,6 +83,7 @@ class Sibling:
     untried: bool = False
     waits: bool = False
     """It is pending and may be placed."""
+    planned_at: float | None = None
     serves: bool = True
     """It is ready, or will not be soon: waiting for it would not help."""
     node: str | None = None
@@ -99,7 +99,7 @@ class Sibling:
 
 @dataclass(frozen=True)
 class JobView:
-    """`fleet` is shared: read it only under the planning lock, and leave it unchanged."""
+    """`fleet` is shared: read it only inside the write transaction, and leave it unchanged."""
 
     pool: Pool | None = None
     allocations: Sequence[Allocation] = ()
@@ -380,6 +380,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         Mate(job.ref, job.spec),
         untried=untried,
         waits=waits,
+        planned_at=status.planned_at,
         serves=not comes or (ready is not None and ready.status == "True"),
         node=status.node,
         moves=moves,

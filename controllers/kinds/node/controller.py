@@ -22,6 +22,7 @@ from rmctl.controllers.kinds.node import (
     schedulable,
     termination,
 )
+from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.node_loss import Silence
@@ -89,6 +90,8 @@ class NodeView:
 class NodeController:
     kind: ClassVar[str] = "node"
     places: ClassVar[bool] = False
+    watches = NODE_WATCHES
+    hooks = NODE_HOOKS
 
     def observe(self, resource: Node, reader: FleetReader) -> NodeView:
         pool = reader.find(Ref("pool", resource.spec.pool))
@@ -131,7 +134,7 @@ class NodeController:
         life = lifecycle.assess_liveness(
             node, view.facts, rules, view.silence, started=view.server_started_at, now=facts.now
         )
-        terminated_at = machine.terminated_at(view.effects)
+        terminated_at = machine.ended_at(view.effects, has_connected=view.facts is not None)
         life = lifecycle.give_up(node, life, facts.now, terminated_at=terminated_at, occupied=bool(view.allocations))
         awaited = None
         if machine.is_ordered(node) and view.facts is None:

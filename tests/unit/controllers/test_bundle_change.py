@@ -12,6 +12,7 @@ from rmctl.controllers.expansion import expand
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -31,7 +32,7 @@ WAITS = None
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
     """With one node, which has room for two jobs."""
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
 
     def fill(tx: Tx) -> None:
         resources.create(tx, POOL, a_pool())

@@ -11,6 +11,7 @@ import pytest
 
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.reservation_preview import preview_reservation
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.devices import Booking, Device
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.reservation import Reservation
@@ -27,7 +28,7 @@ LABELS = {"rmctl/cap.devices.limits": "1"}
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool(ranking="weighted")))
     yield opened
     opened.close()

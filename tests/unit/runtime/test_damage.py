@@ -12,6 +12,7 @@ import pytest
 
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime import outcomes
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.effects import EffectWorkers
@@ -65,7 +66,7 @@ class Driver:
 def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr("rmctl.controllers.runtime.environment.AGAIN_SECONDS", 0.0)
     clock = Clocked()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     fleet = Fleet(store)
     fleet.hydrate()
     passes = Passes(store, FleetDomain(fleet, clock), clock, {"pool": FailsForOne()}, together=1, started_at=1000.0)

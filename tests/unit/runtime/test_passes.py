@@ -15,6 +15,7 @@ from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.placement_settings import Scheduling
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
@@ -89,7 +90,7 @@ class Driver:
 @pytest.fixture
 def world(tmp_path: Path):
     clock = Clocked()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     fleet = Fleet(store)
     fleet.hydrate()
     controller = Scripted()

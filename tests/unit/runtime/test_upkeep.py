@@ -9,7 +9,9 @@ from typing import NamedTuple
 import pytest
 import structlog
 
+from rmctl.controllers.fleet.retention import CHORES, CRON_RUN_RETENTION_SECONDS
 from rmctl.controllers.manager import Manager
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
@@ -51,10 +53,10 @@ class Kept(NamedTuple):
 @pytest.fixture
 def kept(tmp_path: Path):
     clock = Clocked()
-    store = Store.open(tmp_path, clock)
+    store = Store.open(tmp_path, clock, WATCHES)
     for ref in (POOL, OTHER):
         store.write(partial(resources.create, ref=ref, document=a_pool()))
-    yield Kept(clock, store, Housekeeping(store, clock, Retention(revisions=3)))
+    yield Kept(clock, store, Housekeeping(store, clock, Retention(revisions=3), CHORES))
     store.close()
 
 
@@ -160,14 +162,14 @@ def test_a_sweep_is_due_once_a_day_over_restarts_and_jumps_of_the_clock(kept: Ke
     swept = []
     for passed in (0.0, 60.0, DAY_SECONDS - 61.0, 1.0, 60.0, -3600.0):
         kept.clock.time += passed
-        Housekeeping(kept.store, kept.clock, Retention()).run_due()
+        Housekeeping(kept.store, kept.clock, Retention(), CHORES).run_due()
         with kept.store.read() as tx:
             swept.append(retention.swept_at(tx) == kept.clock.time)
     assert swept == [True, False, False, True, False, True]
 
 
 def test_it_runs_as_a_task_and_ends(kept: Kept) -> None:
-    upkeep = Housekeeping(kept.store, kept.clock, Retention(revisions=1, look_seconds=0.01))
+    upkeep = Housekeeping(kept.store, kept.clock, Retention(revisions=1, look_seconds=0.01), CHORES)
     upkeep.start()
     look = kept.clock.signal()
     while True:
@@ -232,7 +234,7 @@ def test_a_job_by_the_clock_keeps_the_effects_of_the_last_hour_and_the_newest(ke
         kept.clock.time += 60.0
         kept.finished(job, f"start/1/{number:02}")
         kept.finished(POOL, f"start/1/{number:02}")
-    kept.clock.time += retention.RUN_SECONDS
-    kept.upkeep.drop_runs()
+    kept.clock.time += CRON_RUN_RETENTION_SECONDS
+    kept.upkeep.run_chores()
     newest = [f"start/1/{number:02}" for number in range(retention.KEPT_EFFECTS + 5)]
     assert effect_keys(kept) == sorted([*newest, *newest[5:]])
