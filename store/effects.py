@@ -116,6 +116,8 @@ _make_due = prepared(
         table.c.available_at > bindparam("at"),
     )
 )
+_next_provider = prepared(select(func.min(table.c.provider)).where(table.c.provider > bindparam("after")))
+_count = prepared(select(func.count()).where(table.c.provider == bindparam("p"), table.c.state == bindparam("s")))
 _next_due = prepared(
     select(func.min(table.c.available_at)).where(
         table.c.provider == bindparam("p"),
@@ -393,6 +395,16 @@ def next_due(tx: Tx, provider: str) -> float | None:
     """When the next unclaimed effect of a provider is due, in unix seconds. Ignores leases that will expire."""
     at: float | None = tx.execute(_next_due, {"p": provider, "me": tx.server}).scalar_one_or_none()
     return at
+
+
+def count_open(tx: Tx) -> dict[tuple[str, str], int]:
+    """By provider and state. Skips through the index, so that the many finished effects are never read."""
+    counts, provider = {}, ""
+    while provider := tx.execute(_next_provider, {"after": provider}).scalar_one():
+        for state in ("pending", "indeterminate"):
+            if count := tx.execute(_count, {"p": provider, "s": state}).scalar_one():
+                counts[provider, state] = count
+    return counts
 
 
 def resolve(tx: Tx, uid: str, key: str, *, adopted: str | None, reason: str) -> EffectRecord | None:
