@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -14,12 +15,12 @@ from starlette.routing import Route
 from rmctl.api.http.move_metrics import MoveMetrics
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
+from rmctl.controllers.fleet.status_index import ConditionKey, Lines
 from rmctl.resources.kinds.job import Job
-from rmctl.store import changes, pauses, queue, resources
+from rmctl.store import changes, effects, pauses, queue, resources
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import backups, gauges
-from rmctl.store.maintenance.gauges import Gauges, Totals
+from rmctl.store.maintenance import backups
 from rmctl.store.notifications import EffectFinished, EventRecorded, Reserved, ResourceWritten
 from rmctl.store.store import Store
 
@@ -66,7 +67,6 @@ class Metrics:
         self._services = services
         self._threads = threads
         self._counters = Counters(services.store)
-        self._gauges = Gauges(services.store)
         self._registry = CollectorRegistry()
         self._requests = Counter(
             "rm_http_requests", "Responses by method and status code.", ("method", "code"), registry=self._registry
@@ -87,7 +87,7 @@ class Metrics:
         self._requests.labels(known, str(code)).inc()
 
     async def show(self, _request: Request) -> Response:
-        metrics = await self._threads.read(lambda tx: list(store_metrics(tx, self._gauges.totals())))
+        metrics = await self._threads.read(lambda tx: list(store_metrics(tx, self._services.status_index.read(tx))))
         metrics += self._counters.metrics()
         registry = CollectorRegistry()
         registry.register(_Collected(metrics))
@@ -152,21 +152,23 @@ def restart_causes(note: ResourceWritten) -> list[str]:
     return [cause for cause in RESTART_CAUSES if getattr(new, cause) > getattr(old, cause)]
 
 
-def store_metrics(tx: Tx, totals: Totals) -> Iterator[Metric]:
+def store_metrics(tx: Tx, lines: Lines) -> Iterator[Metric]:
     """Gauges of the store. Pools are the only resources whose name is a label, since they are few."""
-    yield _family(
-        "rm_resources", "Resources by condition.", ("kind", "condition", "status", "reason"), totals.conditions.items()
-    )
+    unsettled = lines.unsettled.values()
+    waits = sorted((line.waiting_since, line.kind) for line in unsettled if line.waiting_since is not None)
+    oldest_wait = {kind: since for since, kind in reversed(waits)}
+    moving = collections.Counter(line.kind for line in unsettled if line.moving)
+    yield _family("rm_resources", "Resources by condition.", ConditionKey._fields, lines.condition_counts.items())
     yield _family(
         "rm_oldest_waiting_seconds",
         "Time since the oldest resource that is not ready began to wait.",
         ("kind",),
-        [((kind,), max(0.0, tx.now - since)) for kind, since in totals.waiting_since.items()],
+        [((kind,), max(0.0, tx.now - since)) for kind, since in oldest_wait.items()],
     )
-    effects = gauges.open_effects(tx).items()
-    yield _family("rm_effects_open", "Effects that are not finished.", ("provider", "state"), effects)
-    yield GaugeMetricFamily("rm_moves_open", "Migrations that are not finished.", value=totals.moving["migration"])
-    yield GaugeMetricFamily("rm_drains_open", "Drains that are not finished.", value=totals.moving["drain"])
+    open_effects = effects.count_open(tx).items()
+    yield _family("rm_effects_open", "Effects that are not finished.", ("provider", "state"), open_effects)
+    yield GaugeMetricFamily("rm_moves_open", "Migrations that are not finished.", value=moving["migration"])
+    yield GaugeMetricFamily("rm_drains_open", "Drains that are not finished.", value=moving["drain"])
     yield GaugeMetricFamily("rm_queue_depth", "Keys in the work queue.", value=queue.depth(tx))
     oldest = queue.oldest_due(tx)
     late = 0.0 if oldest is None else max(0.0, tx.now - oldest)

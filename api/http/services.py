@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.planning.preview import Explanation as Explanation  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.preview import Preview as Preview  # noqa: PLC0414 (exported)
 from rmctl.controllers.planning.purchases import PlannedFleet
@@ -146,6 +147,7 @@ class Services:
     """Makes a random secret."""
     tokens: Mapping[str, Caller] = field(default_factory=dict)
     """Bearer tokens of the settings; the unix socket needs none."""
+    status_index: StatusIndex = field(default_factory=StatusIndex)
     explain: Explainer = _no_explanation
     copy_fleet: Callable[[], FleetView] = FleetView
     scratch: Scratch = _no_scratch

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages.detail import detail
-from rmctl.api.http.pages.index import Index
 from rmctl.api.http.summary import summarize
 from rmctl.cli.views import moves
 from rmctl.cli.views.details import details
 from rmctl.cli.views.prices import purchase_lines
 from rmctl.cli.views.wire import World
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.kinds.pool import TierStatus
@@ -157,6 +157,6 @@ def test_the_page_of_a_pool_shows_the_image_and_age_of_its_catalog(fleet: Elasti
     catalog = CatalogStatus(refreshed_at=fleet.clock.time - 90, type_count=2, image="ami-7")
     status = pool.status.model_copy(update={"tiers": (TierStatus(name="spot", catalog=catalog),)})
     with fleet.store.read() as tx:
-        page = detail(tx, Index().read(tx), replace(pool, status=status), None)
+        page = detail(tx, StatusIndex().read(tx), replace(pool, status=status), None)
     (shown,) = (section for section in page.sections if section.title == "Catalogs")
     assert [cell.text for cell in shown.rows[0]] == ["spot", "2 instance types", "image ami-7", "refreshed 1m30s ago"]

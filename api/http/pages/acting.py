@@ -13,7 +13,6 @@ from rmctl.api.http.pages import forms, render
 from rmctl.api.http.pages.actions import ACTIONS, Action, Question, Target
 from rmctl.api.http.pages.forms import Forms, Purpose, reader_of
 from rmctl.api.http.pages.frame import read_frame
-from rmctl.api.http.pages.index import Index
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Services
@@ -45,8 +44,8 @@ class Ask(NamedTuple):
 class Acting:
     """Runs actions for callers whose role allows them."""
 
-    def __init__(self, services: Services, threads: Threads, index: Index) -> None:
-        self._index = index
+    def __init__(self, services: Services, threads: Threads) -> None:
+        self._index = services.status_index
         self._services = services
         self._threads = threads
         self.forms = Forms(threads, services.token)

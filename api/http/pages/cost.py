@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from rmctl.api.http.pages.index import Lines
 from rmctl.api.http.pages.parts.entries import read_documents
 from rmctl.api.http.summary import counted, moment
+from rmctl.controllers.fleet.status_index import Lines
 from rmctl.store import resources
 from rmctl.store.capacity import usage
 from rmctl.store.capacity.usage import DAY_SECONDS, IDLE, Account, Share

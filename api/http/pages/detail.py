@@ -8,7 +8,6 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from rmctl.api.http.explain.why import Findings, Section, exit_cells, explain_pool, why
-from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.charts import WIDTH, Hour, Part, hour
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
 from rmctl.api.http.pages.parts.entries import Entry, Event, Named, Room, entry, events_of, rooms
@@ -22,6 +21,7 @@ from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.services import Explanation
 from rmctl.api.http.summary import condition, fixed_tiers, moment, ready
+from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.documents.differences import differences
@@ -202,7 +202,7 @@ def _explain_pool(lines: Lines, pool: Pool, now: float) -> Findings:
         ordered = sorted(inside, key=lambda line: (line.ready == "True", line.project, line.stored_name))
         return tuple((f"{line.kind}/{line.name}", line.ready, line.reason, shortened(line.message)) for line in ordered)
 
-    pending = rows(job for job in lines.odd.values() if job.kind == "job" and job.pending)
+    pending = rows(job for job in lines.unsettled.values() if job.kind == "job" and job.pending)
     return explain_pool(pool, rows(lines.of("node")), pending, now)
 
 

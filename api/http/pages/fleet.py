@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.devices import Model, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import address, format_vcpu
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import Tiers, counted
+from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.store.capacity import fleet_rooms, ledger
 from rmctl.store.capacity.fleet_rooms import DeviceCount, Room, Rooms
 from rmctl.store.db.transaction import Tx

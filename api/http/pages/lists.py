@@ -12,12 +12,12 @@ from urllib.parse import urlencode
 from rmctl.api.http import queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
-from rmctl.api.http.pages.index import IN_ORDER, Line, Lines
 from rmctl.api.http.pages.parts.entries import Named, Row, read_rows
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.summary import NO_TIERS
+from rmctl.controllers.fleet.status_index import IN_ORDER, Line, Lines
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import label_problem
 from rmctl.store.db.transaction import Tx

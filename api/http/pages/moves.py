@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.charts import Bar, Span, Timeline, bar, timeline
 from rmctl.api.http.pages.parts.entries import Entry, entry, read_documents
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.summary import condition, counted, moment
+from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.controllers.move_rules import is_past_return
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration

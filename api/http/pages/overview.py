@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
-from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.causes import MOST_CAUSES, Cause, causes, headline
 from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
 from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.server_pause import RESUME, pause_notice
 from rmctl.api.http.summary import counted, fixed_tiers
+from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.kind import Kind
 from rmctl.resources.records import progress
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
@@ -123,7 +123,7 @@ def _what_happened(tx: Tx, projects: frozenset[str] | None) -> tuple[Event, ...]
 def _first_line(lines: Lines, found: Sequence[Cause]) -> tuple[str, str, str]:
     """The sentence, what else there is to say, and the command to try next."""
     if lines.corrupt:
-        names = ", ".join(map(str, lines.corrupt[:NAMED]))
+        names = ", ".join(map(str, list(lines.corrupt.values())[:NAMED]))
         return f"{counted(len(lines.corrupt), 'row is', 'rows are')} not as written: {names}.", "", "rmctl doctor"
     if not len(lines):
         return "There are no resources yet.", "", "rmctl apply -f FILE"

@@ -21,7 +21,6 @@ from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import reader_of
 from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.freshness import Known, stamp
-from rmctl.api.http.pages.index import Index, Lines
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import OPENED, kinds, overview, resources
 from rmctl.api.http.pages.parts.columns import find_columns
@@ -35,6 +34,7 @@ from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
 from rmctl.api.http.services import ServerInfo, Services
 from rmctl.api.http.threads import Threads
+from rmctl.controllers.fleet.status_index import Lines
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import Kind
@@ -50,8 +50,8 @@ from rmctl.store.errors import StoreError
 
 TOKEN_SECONDS = 600.0
 MAX_TOKEN_SECONDS = 7 * 86400.0
-UNPRINTED = ("href", "job_href", "bar", "moved", "drawn")
-"""Links and charts, which the JSON form of a page leaves out."""
+UNPRINTED = ("href", "job_href", "bar", "moved", "drawn", "condition_keys", "alertable")
+"""Links, charts and index internals, which the JSON form of a page leaves out."""
 T = TypeVar("T")
 Read = Callable[[Tx, Lines], T]
 
@@ -62,9 +62,9 @@ class Pages:
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
         self._threads = threads
-        self._index = Index()
+        self._index = services.status_index
         self._known = Known()
-        self._acting = Acting(services, threads, self._index)
+        self._acting = Acting(services, threads)
 
     def routes(self) -> list[Route]:
         return [

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import eq, gt, lt
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.pages.index import Line
 from rmctl.api.http.problems import Problem
+from rmctl.controllers.fleet.status_index import Line
 
 TERM = re.compile(r'(-?)(?:([A-Za-z]+)([:<>=]))?("[^"]*"?|\S*)')
 MAX_SEARCH = 500

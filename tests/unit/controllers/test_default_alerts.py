@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import problems_of
 from tests.support.alert_stage import Watch
+from tests.support.indexed import problems_of
 from tests.support.job_stage import Stage, a_job, begun
 
 MIDNIGHT = 1_798_070_400.0

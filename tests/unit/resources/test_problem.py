@@ -4,8 +4,8 @@ import pytest
 
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
-from rmctl.resources.records.problem import problems_of
 from rmctl.resources.registry import BY_NAME
+from tests.support.indexed import problems_of
 
 
 def found(kind, *conditions, deleting=False):

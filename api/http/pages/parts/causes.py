@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
 
-from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.render import HOME, address
 from rmctl.api.http.summary import VERBS
+from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.records.messages import scoped
 from rmctl.resources.registry import stored_kind
 
@@ -71,7 +71,7 @@ def _key(line: Line) -> tuple[str, str, str]:
 def _rank(lines: Lines, group: Sequence[Line]) -> tuple[int, int, float]:
     """Services that are down, then what will not go on by itself, then the rest; large groups first."""
     first = group[0]
-    owners = (lines.odd.get(line.owner or "") for line in group)
+    owners = (lines.unsettled.get(line.owner or "") for line in group)
     if any(line.down for line in group) or any(owner is not None and owner.down for owner in owners):
         level = 0
     elif any(line.stalled for line in group):

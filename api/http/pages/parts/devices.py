@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from rmctl.api.http.pages.index import Line
 from rmctl.api.http.pages.render import address
+from rmctl.controllers.fleet.status_index import Line
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.names import shown
 from rmctl.store.capacity import device_bookings, device_counts, ledger

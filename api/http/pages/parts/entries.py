@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from rmctl.api.http.pages.index import Line, line_of
 from rmctl.api.http.pages.parts.charts import Bar, Claimed, bar
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.presentation import add_agent_facts
 from rmctl.api.http.resources.records import event_document
 from rmctl.api.http.summary import NO_TIERS, Tiers, moment, summarize
+from rmctl.controllers.fleet.status_index import Line, line_of
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.durations import format_age
 from rmctl.resources.names import shown

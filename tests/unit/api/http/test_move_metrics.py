@@ -11,9 +11,9 @@ from rmctl.resources.kinds.migration import PhaseTimes
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.store import events, resources
-from rmctl.store.maintenance.gauges import Gauges
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
+from tests.support.indexed import gauge
 
 
 def end(store: Store, name: str, outcome: str, seconds: float) -> None:
@@ -69,5 +69,5 @@ def test_moves_and_drains_that_are_not_over_are_counted(tmp_path: Path) -> None:
 
     store.write(write)
     end(store, "over", "lost", 1.0)
-    assert Gauges(store).totals().moving == {"migration": 1, "drain": 2}
+    assert [gauge(store, name) for name in ("rm_moves_open", "rm_drains_open")] == [{(): 1}, {(): 2}]
     store.close()

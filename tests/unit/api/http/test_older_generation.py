@@ -15,10 +15,10 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.wire import to_wire
 from rmctl.store import resources
-from rmctl.store.maintenance.gauges import Gauges
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.indexed import gauge
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_ready_of_an_older_generation_is_shown_as_ready_by_nobody(changed) -> No
                 "why of its owner": why._child(resource)[1],
             }
         )
-    counted = Gauges(store).totals().conditions
+    counted = gauge(store, "rm_resources")
     was = {"rmctl get": "True", "rmctl wait": True, "pages and tables": "True", "why of its owner": "True"}
     now = {"rmctl get": "Unknown", "rmctl wait": False, "pages and tables": "Unknown", "why of its owner": "Unknown"}
     assert answers == [was, now]

@@ -8,9 +8,9 @@ import pytest
 from pydantic import Field
 
 from rmctl import Spec, Status
-from rmctl.api.http.pages.index import Index
 from rmctl.api.http.pages.lists import listed, wanted
 from rmctl.api.http.pages.parts.columns import MOST_COLUMNS, find_columns
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.kind import Shape, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME, define
@@ -42,7 +42,7 @@ def test_named_fields_are_columns_of_the_list(tmp_path):
         spec = {"targetBranch": "<b>next</b>"}
         store.write(lambda tx: resources.create(tx, Ref("deployment", "one", "default"), spec))
         with store.read() as tx:
-            found = listed(tx, Index().read(tx), kind, wanted({}), columns)
+            found = listed(tx, StatusIndex().read(tx), kind, wanted({}), columns)
     assert (found.named, found.rows[0].columns) == (("Branch", "Version", "Steps"), ("<b>next</b>", "", ""))
 
 

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages import lists, search
-from rmctl.api.http.pages.index import Index
 from rmctl.api.http.pages.lists import Listed, listed, wanted
 from rmctl.api.http.pages.overview import overview
 from rmctl.api.http.pages.parts.causes import causes, headline, plural
 from rmctl.api.http.problems import Problem
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
@@ -35,7 +35,7 @@ JOB = BY_NAME["job"]
 def fleet(tmp_path_factory) -> Iterator[Any]:
     with closing(Store.open(tmp_path_factory.mktemp("pages"), Clocked(), synchronous="OFF")) as store:
         fill(store.write, JOBS, NODES)
-        yield SimpleNamespace(store=store, index=Index())
+        yield SimpleNamespace(store=store, index=StatusIndex())
 
 
 def ask(fleet: Any, **query: str) -> Listed:
@@ -180,7 +180,7 @@ class Read(list[Any]):
 
 def test_the_index_follows_the_store(tmp_path):
     with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
-        index, ref = Index(), Ref("pool", "p")
+        index, ref = StatusIndex(), Ref("pool", "p")
 
         def seen() -> dict[str, str]:
             with store.read() as tx:
@@ -205,13 +205,13 @@ def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
             resources.request_deletion(tx, found)
 
     with closing(Store.open(tmp_path, Clocked(), synchronous="OFF")) as store:
-        index, random = Index(), Random(1)
+        index, random = StatusIndex(), Random(1)
         for _ in range(60):
             for _ in range(random.randint(1, 3)):
                 ref = Ref("template", random.choice("abc"), random.choice(("blue", "red")))
                 store.write(partial(change, ref=ref, ready=random.random() < 0.4))
             with store.read() as tx:
-                assert index.read(tx) == Index().read(tx)
+                assert index.read(tx) == StatusIndex().read(tx)
 
 
 def test_a_damaged_row_is_named_and_not_listed(tmp_path):
@@ -220,5 +220,5 @@ def test_a_damaged_row_is_named_and_not_listed(tmp_path):
         with sqlite3.connect(tmp_path / "state.db") as raw:
             raw.execute("UPDATE resources SET spec = '{}'")
         with store.read() as tx:
-            found = Index().read(tx)
-        assert (found.corrupt, len(found)) == ((Ref("pool", "p"),), 0)
+            found = StatusIndex().read(tx)
+        assert (list(found.corrupt.values()), len(found)) == ([Ref("pool", "p")], 0)

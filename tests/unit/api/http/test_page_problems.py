@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.http.pages.index import Line
+from rmctl.controllers.fleet.status_index import Line
 
 
 @pytest.mark.parametrize(

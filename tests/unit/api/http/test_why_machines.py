@@ -9,7 +9,7 @@ import pytest
 
 from rmctl.api.http.explain.why import Section, why
 from rmctl.api.http.pages.detail import detail
-from rmctl.api.http.pages.index import Index
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.machine_requests import MachineRequest, launch_effect
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import MachineStatus
@@ -96,7 +96,7 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
 
     store.write(write)
     with store.read() as tx:
-        page = detail(tx, Index().read(tx), resources.get(tx, POOL), None)
+        page = detail(tx, StatusIndex().read(tx), resources.get(tx, POOL), None)
     assert {"Tiers", "Avoided after failed launches"} <= {section.title for section in page.sections}
     assert sections(store, POOL, "Tiers", "Avoided after failed launches") == [
         Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),

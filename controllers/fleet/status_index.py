@@ -1,0 +1,329 @@
+"""An in-memory index of every resource's status, shared by alerts, metrics and the web pages.
+
+It is derived from the change log on demand: writes never update it, and the first reader after a change catches up.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from operator import attrgetter
+from sys import intern
+from threading import Lock
+from typing import Any, NamedTuple
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.defaults import pool_of
+from rmctl.resources.instants import instant
+from rmctl.resources.kinds.drain import DrainStatus
+from rmctl.resources.names import Ref, shown
+from rmctl.resources.records import progress
+from rmctl.resources.records.messages import on_one_line
+from rmctl.resources.records.problem import WANTED, Problem
+from rmctl.store import changes, listing
+from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
+from rmctl.store.resource_rows import parse_status, verified
+
+TRANSIENT_REASONS = frozenset(
+    {"-", "Starting", "Stopping", "Scheduled", "RollingOut", "Booting", "Deleting", "Busy", "Reloading", "Replacing"}
+)
+TRANSIENT_GRACE_SECONDS = 300.0
+IN_ORDER = attrgetter("name", "project", "uid")
+NO_LABELS: Mapping[str, str] = {}
+
+
+class ConditionKey(NamedTuple):
+    """The labels of the metric `rm_resources`."""
+
+    kind: str
+    condition: str
+    status: str
+    reason: str
+
+
+class Line(NamedTuple):
+    """The indexed fields of one resource; `name` is its display name.
+
+    `since` is the last transition of `ready`, or 0 if the resource has not been reconciled since its spec changed.
+    """
+
+    uid: str
+    kind: str
+    project: str
+    stored_name: str
+    name: str
+    owner: str | None
+    ready: str
+    reason: str
+    message: str
+    since: float
+    stalled: bool
+    down: bool
+    node: str
+    pool: str
+    tier: str
+    restarts: int
+    created_at: float
+    labels: Mapping[str, str]
+    pending: bool
+    elastic: bool
+    """Whether it is a pool with an elastic tier."""
+    held: str
+    """Why a pool is not replacing its lost nodes, or empty."""
+    resource_version: int
+    waiting_since: float | None
+    moving: bool
+    """Whether it is an unfinished migration or drain."""
+    condition_keys: tuple[ConditionKey, ...]
+    alertable: tuple[Problem, ...]
+
+    @property
+    def is_finished(self) -> bool:
+        return progress.is_finished(self.kind, self.reason)
+
+    @property
+    def is_settled(self) -> bool:
+        busy = self.pending or self.moving or self.waiting_since is not None
+        return self.ready == "True" and not (busy or self.down or self.alertable)
+
+    def is_problem(self, now: float) -> bool:
+        """Whether it needs attention. A transient state does only once it has stalled or outlasted its grace period."""
+        if not progress.is_problem(self.kind, self.ready, self.reason) or self.is_finished:
+            return False
+        overdue = bool(self.since) and now - self.since >= TRANSIENT_GRACE_SECONDS
+        return self.stalled or overdue or self.reason not in TRANSIENT_REASONS
+
+    def look(self, now: float) -> str:
+        """The CSS class of its state."""
+        if self.ready == "True":
+            return "good"
+        return ("unsure" if self.ready == "Unknown" else "bad") if self.is_problem(now) else "idle"
+
+
+@dataclass(frozen=True)
+class Lines:
+    """An immutable snapshot of the index at one revision."""
+
+    revision: int = -1
+    by_uid: Mapping[str, Line] = field(default_factory=dict)
+    by_kind: Mapping[str, tuple[Line, ...]] = field(default_factory=dict)
+    """Each sorted by `IN_ORDER`."""
+    unsettled: Mapping[str, Line] = field(default_factory=dict)
+    """By uid. Most queries scan only these."""
+    condition_counts: Counter[ConditionKey] = field(default_factory=Counter)
+    project_counts: Counter[str] = field(default_factory=lambda: Counter(default=1))
+    corrupt: Mapping[str, Ref] = field(default_factory=dict)
+    """By uid, the resources whose rows do not match their checksum."""
+    limited_to: frozenset[str] | None = None
+    """The projects of a limited caller, whose pages show nothing about the fleet."""
+
+    def __len__(self) -> int:
+        return sum(map(len, self.by_kind.values()))
+
+    def of(self, kind: str) -> tuple[Line, ...]:
+        return self.by_kind.get(kind, ())
+
+    @property
+    def projects(self) -> tuple[str, ...]:
+        """`default` and every project that has resources."""
+        return tuple(sorted(filter(None, self.project_counts)))
+
+    def problems(self, now: float) -> tuple[Line, ...]:
+        return tuple(line for line in self.unsettled.values() if line.is_problem(now))
+
+    def changing(self) -> int:
+        """The number of resources that are neither ready nor finished."""
+        return sum(line.ready != "True" and not line.is_finished for line in self.unsettled.values())
+
+    def alertable(self, project: str | None) -> list[Problem]:
+        """The problems of one project, or of all resources, oldest first."""
+        lines = (line for line in self.unsettled.values() if project in (None, line.project))
+        problems = (problem for line in lines for problem in line.alertable)
+        return sorted(problems, key=attrgetter("since", "ref", "condition"))
+
+    def within(self, projects: frozenset[str] | None) -> Lines:
+        """The view of a caller who is limited to these projects. It has no fleet-wide kinds, `by_uid` or conditions."""
+        if projects is None:
+            return self
+        kinds = {kind: tuple(line for line in of if line.project in projects) for kind, of in self.by_kind.items()}
+        return Lines(
+            self.revision,
+            by_kind={kind: of for kind, of in kinds.items() if of},
+            unsettled={uid: line for uid, line in self.unsettled.items() if line.project in projects},
+            project_counts=Counter(projects),
+            corrupt={uid: ref for uid, ref in self.corrupt.items() if ref.project in projects},
+            limited_to=projects,
+        )
+
+
+class StatusIndex:
+    """Holds the newest committed snapshot. Any thread may read it."""
+
+    def __init__(self) -> None:
+        self._committed = Lines()
+        self._staged: Lines | None = None
+        self._catching_up = Lock()
+        """Keeps concurrent readers from repeating each other's work. The writer never waits for it."""
+
+    def read(self, tx: Tx) -> Lines:
+        """A snapshot that is at least as new as `tx`; in a write transaction, exactly the state of `tx`.
+
+        A write may still roll back, and its revision numbers are then reused. So its snapshot is only staged, as a
+        notification of that transaction, until `on_commit` receives it.
+        """
+        if tx.writable:
+            lines = self._staged = _caught_up(self._committed, tx)
+            tx.notify(lines)
+            return lines
+        with self._catching_up:
+            lines = self._committed = _caught_up(self._committed, tx)
+            return lines
+
+    def on_commit(self, notes: Sequence[object]) -> None:
+        """The store listener. Without it, write transactions catch up from the last read-only snapshot every time."""
+        staged, self._staged = self._staged, None
+        if staged is not None and any(note is staged for note in notes):
+            self._committed = staged
+
+
+def _caught_up(old: Lines, tx: Tx) -> Lines:
+    head = changes.head(tx)
+    if head <= old.revision:
+        return old
+    if old.revision < 0 or changes.oldest(tx) > old.revision + 1:  # the log no longer reaches back that far
+        return _updated(old, head, {*old.by_uid, *old.corrupt}, listing.everything(tx))
+    uids = listing.changed_since(tx, old.revision)
+    return _updated(old, head, set(uids), listing.rows_of(tx, uids))
+
+
+def _updated(old: Lines, revision: int, stale: set[str], rows: Iterable[Any]) -> Lines:
+    """A copy in which `rows` replace the lines with `stale` uids. Only rows with a new version are parsed."""
+    added, corrupt = [], {uid: ref for uid, ref in old.corrupt.items() if uid not in stale}
+    for row in rows:
+        if row.uid in old.by_uid and old.by_uid[row.uid].resource_version == row.resource_version:
+            stale.remove(row.uid)
+            continue
+        try:
+            added.append(line_of(verified(row)))
+        except Corrupt as error:
+            corrupt[row.uid] = error.ref
+    by_uid, unsettled = dict(old.by_uid), dict(old.unsettled)
+    removed = [by_uid.pop(uid) for uid in stale if uid in by_uid]
+    kinds = {kind: list(old.of(kind)) for kind in {line.kind for line in (*removed, *added)}}
+    for line in removed:
+        del kinds[line.kind][bisect_left(kinds[line.kind], IN_ORDER(line), key=IN_ORDER)]
+        unsettled.pop(line.uid, None)
+    for line in added:
+        insort(kinds[line.kind], line, key=IN_ORDER)
+        by_uid[line.uid] = line
+        if not line.is_settled:
+            unsettled[line.uid] = line
+    return Lines(
+        revision,
+        by_uid,
+        {kind: tuple(lines) for kind, lines in sorted({**old.by_kind, **kinds}.items()) if lines},
+        unsettled,
+        old.condition_counts + _count_conditions(added) - _count_conditions(removed),
+        old.project_counts + Counter(line.project for line in added) - Counter(line.project for line in removed),
+        corrupt,
+    )
+
+
+def _count_conditions(lines: Iterable[Line]) -> Counter[ConditionKey]:
+    return Counter(key for line in lines for key in line.condition_keys)
+
+
+def line_of(row: Any) -> Line:
+    """Reads plain JSON, which is several times faster than validating the models. Common values are interned."""
+    kind, status, spec = intern(row.kind), json.loads(row.status), json.loads(row.spec)
+    conditions = {condition["type"]: condition for condition in status.get("conditions") or ()}
+    ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
+    outdated = (status.get("observedGeneration") or 0) < row.generation
+    if row.deletion_timestamp is not None:
+        state = ("False", "Deleting", "is being deleted", row.deletion_timestamp)
+    elif ready is None or outdated:
+        state = ("Unknown", "-", "has not been reconciled since its last change", 0.0 if ready else row.created_at)
+    else:
+        since = _transition_time(ready) or row.created_at
+        state = (intern(ready["status"]), intern(ready["reason"]), on_one_line(ready.get("message") or ""), since)
+    labels = NO_LABELS if row.labels == "{}" else json.loads(row.labels)
+    waiting_since = status.get("waitingSince") if kind in ("job", "reservation") else None
+    states = tuple((type_, "Unknown" if outdated else c["status"], c["reason"]) for type_, c in conditions.items())
+    return Line(
+        row.uid,
+        kind,
+        intern(row.project),
+        row.name,
+        shown(kind, listing.key_of(row)).partition("/")[2],
+        row.owner or None,
+        *state,
+        stalled=conditions.get("Stalled", {}).get("status") == "True",
+        down=conditions.get("Available", {}).get("status") == "False",
+        node=_text(status.get("node")) or (_text(spec.get("node")) if kind in ("drain", "interruption") else ""),
+        pool=_text(pool_of(kind, spec)),
+        tier=_text(spec.get("tier")),
+        restarts=_restarts(status.get("restarts")),
+        created_at=row.created_at,
+        labels=labels,
+        pending=status.get("phase") == "pending",
+        elastic=kind == "pool" and any(tier.get("scaleOut") == "elastic" for tier in spec.get("tiers") or ()),
+        held=_text(held.get("message")) if held.get("status") == "True" else "",
+        resource_version=row.resource_version,
+        waiting_since=None if waiting_since is None else instant(waiting_since),
+        moving=_is_moving(row, status),
+        condition_keys=_condition_keys(kind, states),
+        alertable=_alertable(row, conditions, labels),
+    )
+
+
+@lru_cache(1024)
+def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tuple[ConditionKey, ...]:
+    """Cached so that resources in the same state share one tuple."""
+    return tuple(ConditionKey(kind, *state) for state in states)
+
+
+def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[Problem, ...]:
+    """One problem per abnormal condition, unless the resource is finished or being deleted."""
+    ready = conditions.get("Ready", {})
+    if row.deletion_timestamp is not None or progress.is_finished(row.kind, ready.get("reason", "")):
+        return ()
+    return tuple(
+        Problem(
+            Ref(row.kind, row.name, row.project),
+            row.uid,
+            type_,
+            condition["reason"],
+            condition.get("message", ""),
+            _transition_time(condition),
+            labels,
+            "" if ready.get("status") == "True" else ready.get("message", ""),
+            row.owner,
+        )
+        for type_, condition in conditions.items()
+        if (condition["status"] != "True") == (type_ in WANTED)
+    )
+
+
+def _transition_time(condition: Document) -> float:
+    return instant(condition.get("lastTransitionTime", 0))
+
+
+def _is_moving(row: Any, status: Document) -> bool:
+    if row.kind == "drain":
+        return not parse_status(DrainStatus, row.status).over
+    return row.kind == "migration" and status.get("outcome") is None
+
+
+def _text(value: object) -> str:
+    return intern(value) if isinstance(value, str) else ""
+
+
+def _restarts(value: object) -> int:
+    """Restarts in the last hour. A custom kind may use the field name for something else."""
+    count = value.get("lastHour") if isinstance(value, dict) else None
+    return count if isinstance(count, int) else 0
