@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
-from rmctl.api.http.pages.parts.causes import MOST_CAUSES, Cause, causes, headline
+from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
 from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
 from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
@@ -101,8 +101,8 @@ def overview(tx: Tx, lines: Lines) -> Overview:
         lead,
         pause,
         step if lines.limited_to is None else permitted_step(step),
-        found[:MOST_CAUSES],
-        max(0, len(found) - MOST_CAUSES),
+        found[:MAX_CAUSES],
+        max(0, len(found) - MAX_CAUSES),
         figures if lines.limited_to is None else figures[:1],  # only the first is not about the fleet
         _pool_rooms(lines, pools, read_trends(tx, DAY_BY_HOURS)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),

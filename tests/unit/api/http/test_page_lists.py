@@ -15,7 +15,7 @@ import pytest
 from rmctl.api.http.pages import lists, search
 from rmctl.api.http.pages.lists import Listed, listed, wanted
 from rmctl.api.http.pages.overview import overview
-from rmctl.api.http.pages.parts.causes import causes, headline, plural
+from rmctl.api.http.pages.parts.causes import causes, headline
 from rmctl.api.http.problems import Problem
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.conditions import condition
@@ -25,7 +25,7 @@ from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
-from tests.support.page_fleet import fill, put
+from tests.support.page_fleet import EXIT, NO_GPU, fill, put
 
 JOBS, NODES = 10_000, 300
 JOB = BY_NAME["job"]
@@ -115,18 +115,12 @@ def test_jobs_that_wait_for_one_reason_are_one_cause(fleet):
         lines = fleet.index.read(tx)
         found = causes(lines, tx.now)
     assert [(cause.title, cause.detail, cause.number) for cause in found] == [
-        ("14 jobs wait for a place", "no node of pool encode has a whole GPU free", 14),
-        ("2 jobs: exit 2 after 3s", "manifest.yaml: no such file", 2),
+        ("14 jobs wait for a place", NO_GPU, 14),
+        ("2 jobs keep crashing", EXIT, 2),
     ]
     assert headline(found) == "14 jobs wait for a place, and 2 more resources need attention."
     query = dict(part.split("=", 1) for part in found[0].href.partition("?")[2].split("&"))
     assert query["state"] == "NoFit"
-
-
-def test_clauses_agree_with_their_number():
-    assert plural("has lost its node") == "have lost their node"
-    assert plural("waits, as asked") == "wait, as asked"
-    assert plural("exit 2") == "exit 2"
 
 
 def test_a_refreshed_overview_reads_no_row_of_a_job(fleet):

@@ -113,8 +113,39 @@ def test_a_node_says_with_its_state_that_it_is_closed(served):
     assert "to new jobs: draining." in text(served, "/ui/node/node-a").partition("<h2>")[0]
 
 
+def put_unready_jobs(served: Served, reason: str, message: str, *on: str) -> list[dict[str, Any]]:
+    """One job on each of these nodes. Returns the causes that the overview gives for them."""
+
+    def write(tx: Tx) -> None:
+        for number, node in enumerate(on):
+            ready = condition("Ready", False, reason, message.format(node=node))
+            put(tx, Ref("job", f"b{number}.primary.web", "default"), a_job_spec(bundle=f"b{number}"), ready, node=node)
+
+    served.store.write(write)
+    return served.client.get("/ui").json()["causes"]
+
+
+def test_the_title_of_a_cause_is_true_of_all_its_jobs(served):
+    (cause,) = put_unready_jobs(served, "NotReady", "runs on {node} and is not ready", "node-a", "node-b")
+    assert (cause["title"], cause["detail"]) == ("2 jobs are not ready", "")
+    assert [member["message"] for member in cause["members"]] == [
+        "runs on node-a and is not ready",
+        "runs on node-b and is not ready",
+    ]
+    assert "runs on node-b and is not ready" in text(served, "/ui")
+
+
+def test_each_silent_node_is_a_cause_of_its_own(served):
+    causes = put_unready_jobs(served, "NodeSilent", "any wording", "node-a", "node-b", "node-b")
+    assert [(cause["title"], cause["detail"]) for cause in causes] == [
+        ("2 jobs are on node-b, which is silent", "any wording"),
+        ("b0/primary/web is on node-a, which is silent", "any wording"),
+    ]
+    assert 'href="/ui/jobs?state=NodeSilent&amp;q=node%3Anode-b"' in text(served, "/ui")
+
+
 def test_the_title_of_a_cause_does_not_end_within_brackets(served):
     waiting = condition("Ready", False, "Waiting", "waits for web (no node fits: all are full)")
     served.store.write(lambda tx: put(tx, Ref("drain", "node-a"), {"node": "node-a"}, waiting))
     found = {one["title"]: one["detail"] for one in served.client.get("/ui").json()["causes"]}
-    assert found["drain/node-a waits for web"] == "(no node fits: all are full)"
+    assert found["drain/node-a is waiting"] == waiting.message
