@@ -37,14 +37,17 @@ def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle 
     return tuple(_conditions(resource, status, obstacle))
 
 
-def _conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> Iterator[Condition]:
-    ready = status.ready
-    parts = [f"{ready} of {counted(status.target, 'spare')}"]
+def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
+    parts = [f"{status.ready} of {counted(status.target, 'spare')}"]
     if status.prospective:
         parts.append(f"{status.prospective} on {'its' if status.prospective == 1 else 'their'} way")
-    if resource.spec.warm_for and ready:
+    if resource.spec.warm_for and status.ready:
         parts.append(f"{status.warm} warm")
-    figures = ", ".join(parts)
+    return ", ".join(parts)
+
+
+def _conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> Iterator[Condition]:
+    ready, figures = status.ready, describe_counts(resource, status)
     words = f"has {figures}" + (f"; {obstacle.message}" if obstacle is not None else "")
     known = resource.status.conditions
     if ready >= status.target:
