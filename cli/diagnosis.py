@@ -14,8 +14,8 @@ from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
 from rmctl.cli.output.durations import span
-from rmctl.cli.output.sizes import size_of
 from rmctl.cli.views.wire import moment
+from rmctl.resources.quantities import size_of
 from rmctl.resources.version import is_older
 
 MIB = 1024 * 1024

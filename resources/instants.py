@@ -22,6 +22,11 @@ def _second(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat().removesuffix("+00:00")
 
 
+def utc_time(seconds: float) -> str:
+    """`14:02:47Z`"""
+    return rfc3339(int(seconds))[11:]
+
+
 def whole_milliseconds(seconds: float) -> float:
     """The instant as it comes back from the wire or the store: in whole milliseconds."""
     return round(seconds * 1000) / 1000

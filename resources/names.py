@@ -103,3 +103,9 @@ class Ref(NamedTuple):
 
     def __str__(self) -> str:
         return shown(self.kind, self.name)
+
+
+def job_ref(name: str, project: str = "default") -> Ref:
+    """`name` may be in either form."""
+    key = job_key(name)
+    return Ref("job", name if key is None else key.wire, project)

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from decimal import ROUND_FLOOR, Decimal
 from functools import lru_cache
+from typing import Any
+
+KIB = 1024
+SIZE_UNITS = ("KiB", "MiB", "GiB")
 
 
 @lru_cache(1024, typed=True)
@@ -27,9 +32,36 @@ def plain(amount_milli: int) -> str:
     return f"{sign}{whole}.{rest:03d}".rstrip("0") if rest else f"{sign}{whole}"
 
 
-def format_price(price: float) -> str:
+def format_number(value: object) -> str:
+    """At most three decimals, no needless `.0`; `0` for anything but a number."""
+    return f"{round(value, 3):g}" if isinstance(value, int | float) and not isinstance(value, bool) else "0"
+
+
+def size_of(count: int) -> str:
+    """A number of bytes: `312.0 KiB`, `38.4 MiB`."""
+    amount = count / KIB
+    for unit in SIZE_UNITS[:-1]:
+        if amount < KIB:
+            return f"{amount:.1f} {unit}"
+        amount /= KIB
+    return f"{amount:.1f} {SIZE_UNITS[-1]}"
+
+
+def format_requirements(needs: Mapping[str, Any]) -> str:
+    """A job's `requirements` in wire form, in the units of the manifest."""
+    parts = [f"{format_number(needs.get('requiredCapacity', 0))} vcpu"]
+    if needs.get("requiredCores"):
+        parts.append(f"{needs['requiredCores']} {'core' if needs['requiredCores'] == 1 else 'cores'}")
+    if needs.get("requiredMemoryMiB"):
+        parts.append(f"{needs['requiredMemoryMiB']} MiB memory")
+    if needs.get("requiredGpuCapacity"):
+        parts.append(f"{format_number(needs['requiredGpuCapacity'])} gpu")
+    return ", ".join([*parts, *needs.get("requiredHostPorts", ()), *needs.get("requiredCapabilities", ())])
+
+
+def format_price(price: float | None) -> str:
     """`0.04 per hour`, in the currency of the pool's manifest"""
-    return f"{_price(price)} per hour"
+    return "price not known" if price is None else f"{_price(price)} per hour"
 
 
 def format_spend(price: float, ceiling: float | None, unpriced: int = 0) -> str:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.instants import rfc3339
-from rmctl.resources.resource import KEY_ANNOTATION, Resource, Status
+from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.names import Ref
+from rmctl.resources.resource import KEY_ANNOTATION, Resource, Spec, Status
 
 API_VERSION = "rmctl/v1"
+R = TypeVar("R", bound=Resource[Any, Any])
 
 
 def to_wire(resource: Resource[Any, Any]) -> Document:
@@ -20,6 +22,28 @@ def to_wire(resource: Resource[Any, Any]) -> Document:
         "spec": resource.document,
         "status": status_document(resource.status),
     }
+
+
+def from_wire(document: Document, type_: type[R], spec: Spec, status: Status) -> R:
+    """The inverse of `to_wire`. The caller has validated the spec and the status."""
+    metadata = document["metadata"]
+    key = {KEY_ANNOTATION: metadata["key"]} if "key" in metadata else {}
+    deleted_at = metadata.get("deletionTimestamp")
+    return type_(
+        ref=Ref(document["kind"], metadata["name"], metadata.get("namespace", "")),
+        uid=metadata.get("uid", ""),
+        generation=metadata.get("generation", 0),
+        resource_version=int(metadata.get("resourceVersion", 0)),
+        spec=spec,
+        status=status,
+        document=document.get("spec", {}),
+        labels=metadata.get("labels", {}),
+        annotations={**metadata.get("annotations", {}), **key},
+        finalizers=tuple(metadata.get("finalizers", ())),
+        owner=next((owner["uid"] for owner in metadata.get("ownerReferences", ())), None),
+        created_at=instant(metadata.get("creationTimestamp", 0)),
+        deletion_timestamp=None if deleted_at is None else instant(deleted_at),
+    )
 
 
 def metadata_of(resource: Resource[Any, Any]) -> Document:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.node import NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.resource import Resource
@@ -27,6 +29,13 @@ def recovery_hint(ref: Ref) -> str:
 def show(tx: Tx, resource: Resource[Any, Any]) -> Document:
     """A resource in wire form. Heartbeats are not part of its row, so that they do not change its revision."""
     return with_agent_facts(tx, to_wire(resource))
+
+
+def with_live_status(tx: Tx, resource: Resource[Any, Any]) -> Resource[Any, Any]:
+    """As `show`, but typed."""
+    if resource.ref.kind != "node":
+        return resource
+    return replace(resource, status=NodeStatus.model_validate(show(tx, resource)["status"]))
 
 
 def with_agent_facts(tx: Tx, document: Document) -> Document:

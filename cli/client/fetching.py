@@ -135,6 +135,7 @@ def fetch_summaries(
             path = paths.item(target, project) if target.name else paths.collection(target.kind, project)
             rows = read_table(client.get(path, asked), target.kind.name)
             found += sorted(rows, key=lambda row: project_and_name(row.document))
+        session.client.is_limited |= client.is_limited
     return found
 
 

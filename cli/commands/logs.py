@@ -21,11 +21,11 @@ from rmctl.cli.client.targets import Target, job_words, jobs
 from rmctl.cli.errors import CliError, ServerRefused, TimedOut, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.sizes import size_of
 from rmctl.cli.output.terminal import on_terminal, safe_lines, say, warn
 from rmctl.cli.views.wire import Document, spec
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.quantities import size_of
 from rmctl.resources.records.exits import signal_name
 
 Write = Callable[[str], None]

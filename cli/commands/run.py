@@ -21,11 +21,11 @@ from rmctl.cli.client.watching import RETRY_SECONDS, Deadline, Outage, Topic, wa
 from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, Unreachable, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.progress import LineProgress
-from rmctl.cli.output.sizes import size_of
 from rmctl.cli.output.terminal import on_terminal, out, safe_lines, say, warn
 from rmctl.cli.views.wire import Document, metadata, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import ROLES, JobKey
+from rmctl.resources.quantities import size_of
 from rmctl.resources.records.exits import legacy_cause, signal_name
 
 JOB_NAME = "run"

@@ -16,9 +16,9 @@ from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.formats import emit, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, say
-from rmctl.cli.views.details import requirements
 from rmctl.cli.views.summary import PROJECT
-from rmctl.cli.views.wire import Document, format_number, integer, metadata, namespace, spec, status, title
+from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, status, title
+from rmctl.resources.quantities import format_number, format_requirements
 
 KINDS = (POOL, NODE, JOB)
 NODES = ("NAME", "VCPU", "", "CORES", "MEMORY", "JOBS")
@@ -118,7 +118,7 @@ def _job(item: Document) -> tuple[str, ...]:
     return (
         title(item).removeprefix("job/"),
         format_number(_claimed(item)),
-        requirements(item),
+        format_requirements(spec(item).get("requirements") or {}),
         str(status(item).get("node")),
         str(integer(restarts.get("lastHour"))),
     )

@@ -35,9 +35,9 @@ def rows(document: Document, world: World) -> list[tuple[str, ...]]:
     ]
 
 
-def next_step(document: Document) -> str:
+def next_steps(document: Document) -> list[str]:
     """The commands for a deletion that does not finish; empty unless the resource is being deleted."""
     if metadata(document).get("deletionTimestamp") is None:
-        return ""
+        return []
     name = title(document)
-    return f"rmctl why {name}   or, to skip the cleanup, rmctl delete --force --reason TEXT {name}"
+    return [f"rmctl why {name}   or, to skip the cleanup, rmctl delete --force --reason TEXT {name}"]

@@ -7,14 +7,13 @@ from collections.abc import Iterator
 
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import safe
-from rmctl.cli.views.catalogs import planned_catalog_lines
-from rmctl.cli.views.wire import Document
+from rmctl.cli.views.wire import Document, integer
 from rmctl.resources.quantities import format_price, format_spend
 
 
 def purchase_lines(plan: Document) -> Iterator[str]:
     """The instances that a plan would launch, equal ones together, and what their pools would spend."""
-    yield from planned_catalog_lines(plan)
+    yield from _catalog_lines(plan)
     counts = Counter(tuple(_cells(machine)) for machine in plan.get("machines") or ())
     if counts:
         yield "instances that would be launched"
@@ -23,6 +22,20 @@ def purchase_lines(plan: Document) -> Iterator[str]:
     for pool in plan.get("spend") or ():
         spend = format_spend(pool["planned"], pool.get("ceiling"), pool.get("unpriced") or 0)
         yield safe(f"pool/{pool['pool']} would spend {spend}; now {format_price(pool['perHour'])}")
+
+
+def _catalog_lines(plan: Document) -> Iterator[str]:
+    """The types and the image that each tier of a planned pool would get."""
+    for catalog in plan.get("catalogs") or ():
+        parts = []
+        if types := catalog.get("types"):
+            count, first = integer(catalog.get("typeCount")), types[0]
+            cheapest = f"{first.get('instanceType')} ({format_price(first.get('pricePerHour'))})"
+            parts.append(f"{count} instance type{'s' * (count != 1)}, starting with {cheapest}")
+        if catalog.get("image"):
+            parts.append(f"image {catalog['image']}")
+        if parts:
+            yield safe(f"tier {catalog.get('tier')} of pool/{catalog.get('pool')} would use {', and '.join(parts)}")
 
 
 def _cells(machine: Document) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ WIDE = ("GENERATION", "ADDRESS", "LABELS")
 
 
 class Summary(NamedTuple):
-    """`document` has at least its kind and its metadata. Only a single resource comes with its `sentence`."""
+    """`document` has at least its kind and its metadata. Only a single resource has `sentence` and `facts`."""
 
     document: Document
     ready: str
@@ -24,6 +24,7 @@ class Summary(NamedTuple):
     where: str = "-"
     detail: str = ""
     sentence: str = ""
+    facts: Sequence[Document] = ()
 
     @property
     def is_problem(self) -> bool:
@@ -47,7 +48,7 @@ def read_table(answer: Document, kind: str) -> list[Summary]:
         cells = dict(zip(names, map(str, row["cells"]), strict=True))
         document = {**row["object"], "apiVersion": "rmctl/v1", "kind": kind}
         line = (cells["Ready"], cells["Reason"], cells["Where"], cells["Detail"])
-        found.append(Summary(document, *line, sentence=str(row.get("sentence", ""))))
+        found.append(Summary(document, *line, str(row.get("sentence", "")), row.get("facts", ())))
     return found
 
 

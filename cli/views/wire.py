@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from rmctl.resources import deletion
-from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.names import shown
 from rmctl.resources.records.messages import on_one_line
 
@@ -82,7 +82,7 @@ def moment(text: object) -> float | None:
 def time_of_day(text: object) -> str:
     """In UTC, with Z; empty if `text` is not an instant."""
     at = moment(text)
-    return "" if at is None else rfc3339(float(int(at)))[11:]
+    return "" if at is None else utc_time(at)
 
 
 def conditions(document: Document) -> list[Document]:
@@ -119,8 +119,3 @@ def ready(document: Document) -> Ready:
 def integer(value: object) -> int:
     """0 for anything else."""
     return value if isinstance(value, int) and not isinstance(value, bool) else 0
-
-
-def format_number(value: object) -> str:
-    """At most three decimals, no needless `.0`; `0` for anything but a number."""
-    return f"{round(value, 3):g}" if isinstance(value, int | float) and not isinstance(value, bool) else "0"

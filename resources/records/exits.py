@@ -59,3 +59,10 @@ def signal_name(number: object) -> str:
     text = str(number)
     at = int(text) if text.isascii() and text.isdigit() else 0
     return f"SIG{NAMES[at - 1]}" if 1 <= at <= len(NAMES) else f"signal {number}"
+
+
+def exit_status(code: int | None, signal: int | None, *, unknown: str = "exit status unknown") -> str:
+    """`exit 3` or `SIGKILL`."""
+    if signal is not None:
+        return signal_name(signal)
+    return unknown if code is None else f"exit {code}"

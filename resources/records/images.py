@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+SHORT_DIGEST = len("sha256:") + 12
+"""The length to which digests are abbreviated for display."""
 HUB = ("index.docker.io", "docker.io")
 """The registry of references that name none."""
 HOST = r"[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::[0-9]+)?"

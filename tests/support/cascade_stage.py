@@ -13,7 +13,9 @@ from typing import Any
 
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import AgentFacts, Welcomed
-from rmctl.api.http.explain.why import Reasons, why
+from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
@@ -172,12 +174,12 @@ class CascadeStage:
         condition = conditions.find(self.get(POOL).status.conditions, "ProviderDegraded")
         return (condition.reason, condition.message) if condition and condition.status == "True" else None
 
-    def why(self, ref: Ref) -> Reasons:
+    def why(self, ref: Ref) -> Report:
         with self.store.read() as tx:
             resource = resources.get(tx, ref)
             is_pending = isinstance(resource, Job) and resource.status.phase == "pending"
             plan = explain(tx, resource, self._manager.fleet, self._manager.started_at) if is_pending else None
-            return why(tx, resource, plan)
+            return build_report(tx, resource, Sources(plan))
 
     def text(self, ref: Ref) -> str:
         """Everything that `why` says."""

@@ -14,7 +14,9 @@ from typing import Any
 
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import AgentFacts, Welcomed
-from rmctl.api.http.explain import why
+from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.drain_preview import preview_drain
 from rmctl.controllers.planning.preview import explain
@@ -30,7 +32,6 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Answer, Applied, EffectRecord, Rejected
@@ -293,12 +294,11 @@ class ElasticFleet:
         with self.store.read() as tx:
             return preview_drain(tx, [node], DrainSpec(node=node), self.manager.fleet)
 
-    def why(self, name: str) -> why.Reasons:
+    def why(self, name: str) -> Report:
         fleet, resource = self.manager.fleet, self.get(name)
         with self.store.read() as tx:
-            if isinstance(resource, Node):
-                return why.why(tx, resource, None, why.explain_node(tx, resource, partial(preview_drain, fleet=fleet)))
-            return why.why(tx, resource, explain(tx, resource, fleet, 0.0) if isinstance(resource, Job) else None)
+            plan = explain(tx, resource, fleet, 0.0) if isinstance(resource, Job) else None
+            return build_report(tx, resource, Sources(plan, partial(preview_drain, fleet=fleet)))
 
 
 @contextmanager

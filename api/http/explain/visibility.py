@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import get_args
 
+from rmctl.api.http.presenters.report import Report, Row
 from rmctl.api.http.projects import SHARED_KINDS
 from rmctl.resources.kinds.drain import DrainJobState
 from rmctl.resources.records.messages import ask_administrator
 from rmctl.resources.registry import kind_named
 
-Row = Sequence[str] | str
 FLEET_VERBS = frozenset({"node", "drain", "evict", "interrupt", "cordon", "uncordon", "doctor", "audit"})
 READING_VERBS = ("get", "describe")
+
+
+def for_limited_caller(report: Report) -> Report:
+    return report._replace(
+        sections=tuple(
+            section if section.is_output else section._replace(rows=tuple(map(visible_row, section.rows)))
+            for section in report.sections
+        ),
+        steps=tuple(dict.fromkeys(map(permitted_step, report.steps))),
+        steps_after_describe=tuple(dict.fromkeys(map(permitted_step, report.steps_after_describe))),
+    )
 
 
 def visible_row(row: Row) -> Row:
@@ -22,8 +32,7 @@ def visible_row(row: Row) -> Row:
     """
     if isinstance(row, str):
         text, separator, arguments = row.rpartition(": rmctl ")
-        is_suggestion = bool(separator) and not row.startswith("| ")  # job output is never changed
-        return f"{text}: {permitted_step(f'rmctl {arguments}')}" if is_suggestion else row
+        return f"{text}: {permitted_step(f'rmctl {arguments}')}" if separator else row
     if len(row) < 2 or _fleet_kind(row[0]) in (None, *SHARED_KINDS) or row[1] in get_args(DrainJobState):
         return row
     return row[:1]

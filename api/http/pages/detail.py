@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from rmctl.api.http.explain.why import Findings, Section, exit_cells, explain_pool, why
+from rmctl.api.http.explain.visibility import for_limited_caller
+from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.index import Line, Lines
 from rmctl.api.http.pages.parts.charts import WIDTH, Hour, Part, hour
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
@@ -17,6 +18,9 @@ from rmctl.api.http.pages.parts.output import Cleaner
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, address, log_address
 from rmctl.api.http.presentation import show
+from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.presenters.job import exit_cells
+from rmctl.api.http.presenters.report import Row, Section
 from rmctl.api.http.resources.logs import select_tail
 from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.server_pause import pause_notice
@@ -153,11 +157,9 @@ def detail(
     document, project, pause = show(tx, resource), resource.project, pause_notice(tx)
     name = shown(resource.ref.kind, resource.key)
     tiers = fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
-    reasons = why(
-        tx, resource, explanation, _explain_pool(lines, resource, tx.now) if isinstance(resource, Pool) else None
-    )
+    reasons = build_report(tx, resource, Sources(explanation, list_pool=lambda pool: _list_pool(lines, pool)))
     if lines.limited_to is not None:
-        reasons = reasons.for_limited_caller()
+        reasons = for_limited_caller(reasons)
     owned = sorted(resources.children(tx, resource.uid), key=lambda child: (child.ref.kind, child.name))
     projects = _projects_of_jobs(lines, resource)
     elsewhere = (*SHOWN_IN_FULL, "Jobs") if owned else SHOWN_IN_FULL
@@ -194,16 +196,16 @@ def detail(
     )
 
 
-def _explain_pool(lines: Lines, pool: Pool, now: float) -> Findings:
+def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
     """From the index, since `why` would read every node and job. Nodes that are not ready come first."""
 
     def rows(found: Iterable[Line]) -> tuple[tuple[str, ...], ...]:
-        inside = (line for line in found if line.pool == pool.name)
+        inside = (line for line in found if line.pool == pool)
         ordered = sorted(inside, key=lambda line: (line.ready == "True", line.project, line.stored_name))
         return tuple((f"{line.kind}/{line.name}", line.ready, line.reason, shortened(line.message)) for line in ordered)
 
     pending = rows(job for job in lines.odd.values() if job.kind == "job" and job.pending)
-    return explain_pool(pool, rows(lines.of("node")), pending, now)
+    return rows(lines.of("node")), pending
 
 
 def _trends(tx: Tx, pool: str) -> tuple[Trend, ...]:
@@ -303,9 +305,8 @@ def _projects_of_jobs(lines: Lines, resource: Stored) -> Mapping[str, set[str]]:
 
 
 def _evidence(section: Section, project: str, projects: Mapping[str, set[str]]) -> Evidence:
-    lines = [row for row in section.rows if isinstance(row, str)]
-    if lines and all(line.startswith("| ") for line in lines):
-        return Evidence(section.title, (), "\n".join(line.removeprefix("| ") for line in lines))
+    if section.is_output:
+        return Evidence(section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
     return Evidence(
         section.title, tuple(tuple(_cell(text, projects.get(text, {project})) for text in row) for row in rows), ""

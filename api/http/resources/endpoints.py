@@ -238,7 +238,8 @@ class ResourceRoutes:
         if tables.accepts_table(request.headers.get("accept", "")):
             tiers = await self._tiers(kind_of(request))
             now, include = self._services.now(), included_objects(request)
-            document = tables.of_one(document, now=now, include=include, tiers=tiers)
+            facts = messages.caller(request).is_limited
+            document = tables.of_one(document, now=now, include=include, tiers=tiers, facts=facts)
         return messages.json_response(document, code, warnings=warnings)
 
 

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any, Literal
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.summary import NO_TIERS, Tiers, sentence, summarize
+from rmctl.api.http.presenters.base import NO_TIERS, Presenter, Tiers
+from rmctl.api.http.summary import presenter_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
@@ -50,25 +51,32 @@ def table(
             {"name": name, "type": "string", "format": format_, "description": description, "priority": 0}
             for name, description, format_ in COLUMNS
         ],
-        "rows": [_row(document, now, include, tiers) for document in documents],
+        "rows": [_row(document, presenter_of(document, now), include, tiers) for document in documents],
     }
 
 
-def of_one(document: Document, *, now: float, include: Include = "Metadata", tiers: Tiers = NO_TIERS) -> Document:
-    """The object of a get or of a watch event, whose row has a `sentence` too; a bookmark has no row."""
+def of_one(
+    document: Document, *, now: float, include: Include = "Metadata", tiers: Tiers = NO_TIERS, facts: bool = False
+) -> Document:
+    """The object of a get or of a watch event, whose row also has a `sentence`; a bookmark has no row.
+
+    `facts` adds those of `describe`, for callers that may read the resource but not its report.
+    """
     metadata: Document = {"resourceVersion": document["metadata"].get("resourceVersion", "")}
     if "name" not in document["metadata"]:
         return table([], now=now, metadata=metadata)
-    found = table([document], now=now, include=include, metadata=metadata, tiers=tiers)
-    found["rows"][0]["sentence"] = sentence(document, now=now)
-    return found
+    presenter = presenter_of(document, now)
+    row = {**_row(document, presenter, include, tiers), "sentence": presenter.sentence()}
+    if facts:
+        row["facts"] = [fact.document for fact in presenter.facts()]
+    return {**table([], now=now, metadata=metadata), "rows": [row]}
 
 
-def _row(document: Document, now: float, include: Include, tiers: Tiers) -> Document:
+def _row(document: Document, presenter: Presenter[Any], include: Include, tiers: Tiers) -> Document:
     metadata = document["metadata"]
-    summary = summarize(document, now=now, tiers=tiers)
+    summary = presenter.summary(tiers)
     created = metadata.get("creationTimestamp")
-    age = format_age(now - instant(created)) if created else "<unknown>"
+    age = format_age(presenter.now - instant(created)) if created else "<unknown>"
     name = people(metadata["name"]) if document["kind"] == "job" else metadata["name"]
     cells: list[Any] = [name, summary.ready, summary.reason, age, summary.where, cell(summary.detail)]
     return {"cells": cells, "object": object_of(document, include)}

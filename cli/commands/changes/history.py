@@ -12,9 +12,9 @@ from rmctl.cli.client.targets import single_target
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out_lines, say
-from rmctl.cli.views.details import SHORT_DIGEST
 from rmctl.cli.views.wire import World, moment
 from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.messages import shortened
 
 HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")

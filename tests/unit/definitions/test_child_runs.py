@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl import Spec, resource_manager, workflow
-from rmctl.api.http.explain.why import why
+from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.operations.workflow_runs import control_run, fork_run
 from rmctl.api.http.problems import Problem
 from rmctl.cli.diagnosis import Finding, database
@@ -252,7 +252,7 @@ def test_why_names_the_child_run_and_what_it_waits_for() -> None:
 
         def told() -> tuple[str, str]:
             with trial._store.read() as tx:
-                reasons = why(tx, resources.get(tx, Ref("site", "s", "default")), None)
+                reasons = build_report(tx, resources.get(tx, Ref("site", "s", "default")))
             (section,) = (one for one in reasons.sections if one.title == "Child runs")
             return section.rows[0][-1], reasons.steps[0]
 
@@ -274,7 +274,7 @@ def test_why_tells_a_checkpoint_from_a_step_of_unknown_outcome() -> None:
         run = begun(trial)
         trial._store.write(lambda tx: workflow_steps.checkpoint(tx, run, "approval"))
         with trial._store.read() as tx:
-            reasons = why(tx, resources.get(tx, Ref("site", "s", "default")), None)
+            reasons = build_report(tx, resources.get(tx, Ref("site", "s", "default")))
         (section,) = (one for one in reasons.sections if one.title == "Child runs")
         assert section.rows[0][-1] == "waits for a person to resume it from the checkpoint: approval"
         assert reasons.steps[0] == f"rmctl runs resume {run.run_id[:8]} --reason WHY"

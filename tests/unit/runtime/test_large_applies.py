@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from benchmarks.one_thread import OneThread, Stepped
-from rmctl.api.http.explain.why import why
+from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.problems import translate
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.fleet import Fleet
@@ -53,7 +53,7 @@ def test_a_bundle_that_is_woken_does_not_wait_for_its_turn(server):
 
 def test_a_waiting_bundle_says_why_and_what_helps(server):
     with server.store.read() as tx:
-        first, last = (why(tx, resources.get(tx, Ref("bundle", name, "default")), None) for name in ("b0", "b191"))
+        first, last = (build_report(tx, resources.get(tx, Ref("bundle", name, "default"))) for name in ("b0", "b191"))
     assert last.sentence == "bundle/b191 waits for its turn in a large apply, with 160 bundles left to begin."
     assert last.steps == ("rmctl reconcile bundle/b191",)
     assert "large apply" not in first.sentence

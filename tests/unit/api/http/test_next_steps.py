@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.explain import next_steps
-from rmctl.api.http.explain.why import why
+from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.presenters.base import Sources
+from rmctl.api.http.presenters.job import next_steps
 from rmctl.controllers.planning.preview import Explanation
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
@@ -36,7 +37,7 @@ def test_only_another_machine_enlarges_a_pool_of_registered_ones(
     waits = JobStatus(conditions=(condition("Ready", False, "NoFit"),))
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), waits))
     with store.read() as tx:
-        assert next_steps.of_job(tx, resources.get(tx, ref)) == ("rmctl edit bundle/b", step)
+        assert next_steps(tx, resources.get(tx, ref)) == ("rmctl edit bundle/b", step)
     store.close()
 
 
@@ -48,7 +49,7 @@ def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_
     stuck = JobStatus(conditions=(condition("Ready", False, "NoProgram"),))
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), stuck))
     with store.read() as tx:
-        found = why(tx, resources.get(tx, ref), help_)
+        found = build_report(tx, resources.get(tx, ref), Sources(help_))
     assert ("Would fit if" in [section.title for section in found.sections], found.steps) == (
         False,
         ("rmctl restart b/primary/web",),
@@ -67,6 +68,6 @@ def test_a_node_lists_its_reservations_apart_from_its_jobs(tmp_path: Path) -> No
         claim = Allocation(owner.name, owner.name, owner, "1", "local", "n", 1000)
         store.write(lambda tx, claim=claim: ledger.reserve(tx, claim))
     with store.read() as tx:
-        sections = {section.title: section.rows for section in why(tx, resources.get(tx, node), None).sections}
+        sections = {section.title: section.rows for section in build_report(tx, resources.get(tx, node)).sections}
     assert (sections["Jobs"], sections["Reservations"]) == tuple((str(owner),) for owner in owners)
     store.close()

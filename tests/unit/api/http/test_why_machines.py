@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.api.http.explain.why import Section, why
+from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.detail import detail
 from rmctl.api.http.pages.index import Index
+from rmctl.api.http.presenters.report import Section
 from rmctl.controllers.machine_requests import MachineRequest, launch_effect
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import MachineStatus
@@ -54,7 +55,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 def sections(store: Store, ref: Ref, *titles: str) -> list[Section]:
     with store.read() as tx:
-        return [section for section in why(tx, resources.get(tx, ref), None).sections if section.title in titles]
+        return [section for section in build_report(tx, resources.get(tx, ref)).sections if section.title in titles]
 
 
 def set_machine(store: Store, **fields: object) -> None:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.explain.why import Reasons, why
+from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.presenters.report import Report
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.drain import DrainedJob
 from rmctl.resources.kinds.migration import PhaseTimes
@@ -56,9 +57,9 @@ class Moved:
         self.put(MIGRATION, {"job": "b/primary/web", "reason": "new disk"}, ready, **fields)
         self.put(JOB, {}, condition("Ready", True, "Moving", "runs on node-a, and moves"), migration=MIGRATION.name)
 
-    def why(self, ref: Ref) -> Reasons:
+    def why(self, ref: Ref) -> Report:
         with self.store.read() as tx:
-            return why(tx, resources.get(tx, ref), None)
+            return build_report(tx, resources.get(tx, ref))
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def moved(tmp_path: Path) -> Iterator[Moved]:
     found.store.close()
 
 
-def sections(reasons: Reasons) -> dict[str, Any]:
+def sections(reasons: Report) -> dict[str, Any]:
     return {section.title: section.rows for section in reasons.sections}
 
 

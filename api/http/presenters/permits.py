@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rmctl.api.http.presenters.report import Link, Section
 from rmctl.controllers.disruption import Budget, Request, Wait, may_disturb
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
@@ -12,32 +13,26 @@ from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 
-Row = tuple[str, ...]
 
-
-def deferral_rows(job: Job) -> tuple[Row, ...]:
-    deferred = job.status.deferred
-    return () if deferred is None else ((deferred.cause, deferred.reason, deferred.message),)
-
-
-def rows(jobs: Iterable[object], now: float) -> tuple[Row, ...]:
+def held_by(jobs: Iterable[Job], now: float) -> Section:
     """Holder, cause, age and remaining time of each permit."""
-    return tuple(
+    rows = tuple(
         (
-            shown("job", job.name),
+            Link(job.ref),
             permit.cause,
             f"held for {format_duration(int(now - permit.since))}",
             f"expires in {format_duration(max(int(permit.deadline - now), 0))}",
         )
         for job in jobs
-        if isinstance(job, Job) and (permit := job.status.disruption) is not None
+        if (permit := job.status.disruption) is not None
     )
+    return Section("permits", "Permits", rows)
 
 
-def around(tx: Tx, job: Job) -> tuple[Row, ...]:
+def around(tx: Tx, job: Job) -> Section:
     """The job's own permit, and those of its siblings if it is waiting for them."""
     busy = job.status.deferred is not None and job.status.deferred.reason == "Busy"
-    return rows([job, *(_siblings(tx, job) if busy else ())], tx.now)
+    return held_by([job, *(_siblings(tx, job) if busy else ())], tx.now)
 
 
 def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:

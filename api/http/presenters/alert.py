@@ -1,0 +1,28 @@
+"""The presenter of alerts."""
+
+from __future__ import annotations
+
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources
+from rmctl.api.http.presenters.report import Row, Section
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.alert import Alert
+from rmctl.store.db.transaction import Tx
+
+
+class AlertPresenter(Presenter[Alert]):
+    kind = "alert"
+
+    def has_subject(self) -> bool:
+        return self.ready.reason == "Watching"
+
+    def explain(self, _tx: Tx, _sources: Sources) -> Findings:
+        """The problems that it is watching, and when each is due for a notification."""
+        status = self.resource.status
+        rows: list[Row] = [(problem.resource, problem.reason, self._due(problem.due_at)) for problem in status.problems]
+        more = [f"and {status.open - len(rows)} more"] if status.open > len(rows) else []
+        steps = ("rmctl get resources --problems",) if rows else ()
+        return Findings([Section("problems", "Problems", (*rows, *more))], steps)
+
+    def _due(self, at: float) -> str:
+        distance = format_duration(int(abs(at - self.now)))
+        return f"due in {distance}" if at > self.now else f"due {distance} ago"

@@ -1,0 +1,183 @@
+"""The base class of all presenters, which is also the presenter of every kind that has none."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+
+from rmctl.api.http.presenters import workflow_runs
+from rmctl.api.http.presenters.report import Fact, Link, Row, Section, Summary
+from rmctl.api.http.services import DrainPlanner, Explanation
+from rmctl.resources import conditions, deletion
+from rmctl.resources.conditions import Condition
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.custom import Defined
+from rmctl.resources.names import Ref, shown
+from rmctl.resources.records.messages import on_one_line, shortened
+from rmctl.resources.resource import Resource
+from rmctl.store.db.transaction import Tx
+
+R = TypeVar("R", bound=Resource[Any, Any])
+Tiers = Mapping[str, str]
+"""The fixed tier of each pool, to which its registered nodes belong."""
+NO_TIERS: Tiers = {}
+RUNTIME_REASONS = ("ReconcileFailed", "Paused")
+"""The Ready reasons that the runtime sets on resources of any kind."""
+COMMON_STATUS_FIELDS = {
+    "Phase": ("phase",),
+    "Address": ("address",),
+    "Zone": ("zone",),
+    "Machine": ("instance_type", "instanceType"),
+    "Process": ("pid",),
+}
+"""Labels and field names. The fields of a custom kind keep their wire names."""
+
+
+class Ready(NamedTuple):
+    """The Ready condition for display: Unknown while the status is behind the spec."""
+
+    status: str = "Unknown"
+    reason: str = "-"
+    message: str = ""
+
+
+class Sources(NamedTuple):
+    """What a presenter may consult besides the store."""
+
+    explanation: Explanation | None = None
+    """The placer's explanation, for a pending job."""
+    preview_drain: DrainPlanner | None = None
+    list_pool: Callable[[str], tuple[Sequence[Row], Sequence[Row]]] | None = None
+    """The status rows of a pool's nodes and pending jobs, from a caller that has an index of them."""
+
+
+class Findings(NamedTuple):
+    """The kind-specific part of `why`. Without `steps` it suggests `describe`; a `sentence` replaces the usual one."""
+
+    sections: Sequence[Section]
+    steps: tuple[str, ...] = ()
+    sentence: str = ""
+
+
+class Presenter(Generic[R]):
+    """Presents one resource as of `now`, in unix seconds.
+
+    A kind overrides the methods from `where` to `explain`. Those without a transaction must read only the resource,
+    which may have been redacted for the caller.
+    """
+
+    kind: ClassVar[str] = ""
+    lists_conditions: ClassVar[bool] = True
+    """Whether `why` lists the conditions. Turn it off if the kind's own sections cover them."""
+
+    def __init__(self, resource: R, now: float) -> None:
+        self.resource = resource
+        self.now = now
+        self.ready = _ready(resource)
+
+    def where(self, _tiers: Tiers, /) -> str:
+        """The WHERE column."""
+        return ""
+
+    def detail(self) -> str:
+        """The DETAIL column."""
+        return self.ready.message
+
+    def has_subject(self) -> bool:
+        """Whether the Ready message stands alone ("3 of 4 jobs run") instead of continuing the name ("is lost")."""
+        return isinstance(self.resource, Defined)
+
+    def predicate(self) -> str:
+        """Replaces the Ready message in the sentence, unless it is empty."""
+        return ""
+
+    def facts(self) -> Iterable[Fact]:
+        """The grid at the top of `describe`."""
+        yield Fact("Generation", self.generation)
+        yield from self.common_facts()
+
+    def details(self, _tx: Tx, /) -> Iterable[Section]:
+        """The sections of `describe`. Empty ones are dropped."""
+        return ()
+
+    def explain(self, tx: Tx, _sources: Sources, /) -> Findings:
+        """The sections of `why`, of which empty ones are dropped, and the commands to try next."""
+        runs = Section("child-runs", "Child runs", workflow_runs.active_rows(tx, self.resource.uid))
+        return Findings([runs], (*workflow_runs.resume_commands(tx, self.resource.uid), self.command("describe")))
+
+    @property
+    def title(self) -> str:
+        return shown(self.resource.ref.kind, self.resource.key)
+
+    @property
+    def generation(self) -> str:
+        return f"{self.resource.generation}, observed {self.resource.status.observed_generation}"
+
+    def command(self, verb: str) -> str:
+        return f"rmctl {verb} {shlex.quote(self.title)}"
+
+    def holds(self, type_: str) -> Condition | None:
+        """The condition of this type, if it is True."""
+        condition = conditions.find(self.resource.status.conditions, type_)
+        return condition if condition is not None and condition.status == "True" else None
+
+    def summary(self, tiers: Tiers = NO_TIERS) -> Summary:
+        status, reason, message = self.ready
+        where, deleted_at = self.where(tiers) or "-", self.resource.deletion_timestamp
+        if deleted_at is None:
+            return Summary(status, reason, where, self.detail())
+        holder = "".join(f", kept by {name}" for name in self.resource.finalizers[:1])
+        age = format_duration(self.now - int(deleted_at))
+        return Summary(status, reason, where, f"{message or deletion.WORDS}; for {age}{holder}")
+
+    def sentence(self) -> str:
+        """The first line of `describe`, `why` and the web page."""
+        status, reason, message = self.ready
+        if self.resource.deletion_timestamp is not None:
+            since = rfc3339(int(self.resource.deletion_timestamp))
+            return f"{self.title} {deletion.clause(since, message, self.resource.finalizers)}"
+        if predicate := self.predicate():
+            return f"{self.title} {predicate}"
+        if reason == "-":
+            return f"{self.title} has not been reconciled since its last change."
+        if not message:
+            return f"{self.title} is {'ready' if status == 'True' else 'not ready'} ({reason})."
+        colon = ":" if reason not in RUNTIME_REASONS and self.has_subject() else ""
+        period = "" if message[-1] in ".!?" or ": " in message else "."
+        return f"{self.title}{colon} {message}{period}"
+
+    def status_row(self) -> tuple[str, str, str, str]:
+        """Name and Ready condition, for the report of a related resource. Unlike `ready`, it keeps a stale reason."""
+        name = Link(self.resource.ref, self.title)
+        ready = conditions.find(self.resource.status.conditions, "Ready")
+        if ready is None:
+            return (name, "Unknown", "-", "")
+        is_current = ready.observed_generation >= self.resource.generation
+        return (name, ready.status if is_current else "Unknown", ready.reason, shortened(ready.message))
+
+    def common_facts(self) -> Iterable[Fact]:
+        """The fields that mean the same in every kind that has them."""
+        spec, status = self.resource.spec, self.resource.status
+        node = getattr(status, "node", None) or getattr(spec, "node", None)
+        for kind, name in (("node", node), ("pool", getattr(spec, "pool", None))):
+            if name and isinstance(name, str):
+                yield Fact(kind.capitalize(), name, Ref(kind, name))
+        for label, fields in COMMON_STATUS_FIELDS.items():
+            yield from (Fact(label, str(value)) for field in fields if (value := getattr(status, field, None)))
+
+
+def _ready(resource: Resource[Any, Any]) -> Ready:
+    ready = conditions.find(resource.status.conditions, "Ready")
+    if resource.deleting:
+        is_about_deletion = ready is not None and ready.reason in deletion.CAUSES
+        return Ready("False", "Deleting", on_one_line(ready.message) if ready and is_about_deletion else "")
+    if ready is None or resource.status.observed_generation < resource.generation:
+        return Ready()
+    return Ready(ready.status, ready.reason, on_one_line(ready.message))
+
+
+def joined(*parts: str | None, separator: str = ", ") -> str:
+    """The parts that are not empty."""
+    return separator.join(filter(None, parts))

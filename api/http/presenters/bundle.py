@@ -1,0 +1,69 @@
+"""The presenter of bundles."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters import permits
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
+from rmctl.api.http.presenters.job import JobPresenter
+from rmctl.api.http.presenters.report import Fact, Section
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.names import JobKey, Ref, job_ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+class BundlePresenter(Presenter[Bundle]):
+    kind = "bundle"
+
+    def where(self, _tiers: Tiers) -> str:
+        return self.resource.spec.pool
+
+    def detail(self) -> str:
+        delete_at = self.resource.status.delete_at
+        expiry = "" if delete_at is None else f"; deleted in {format_duration(max(delete_at - self.now, 0))}"
+        if self.ready.reason != "Dormant":
+            return self.ready.message + expiry
+        spec = self.resource.spec
+        role = "primary" if spec.resilience_policy is None else "backup"
+        first = JobKey(self.resource.name, role, min(name for entry in spec.jobs for name in entry.members))
+        return f"`rmctl start {first.people}` starts it{expiry}"
+
+    def has_subject(self) -> bool:
+        status, stalled = self.resource.status, self.holds("Stalled")
+        is_invalid = stalled is not None and stalled.reason == "InvalidSpec"
+        has_halted = self.ready.reason == "RollingOut" and status.rollout.halt is not None
+        return not (self.ready.reason == "Dormant" or status.broken or is_invalid or has_halted)
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status, rollout = self.resource.spec, self.resource.status, self.resource.status.rollout
+        policy = spec.resilience_policy
+        yield Fact("Generation", self.generation)
+        yield Fact("State", status.state)
+        yield Fact("Pool", spec.pool, Ref("pool", spec.pool))
+        yield Fact("Copies", "primary only" if policy is None else "primary and backup")
+        if rollout.phase != "idle":
+            paused = "paused after the canary" if rollout.suspended and rollout.suspended.reason == "Canary" else ""
+            yield Fact("Roll-out", joined(rollout.phase, f"{rollout.updated} of {rollout.total} updated", paused))
+        if policy is not None:
+            flags = policy.model_dump(by_alias=True, exclude_unset=True, include={"same_node", "same_az", "same_cloud"})
+            rules = joined(policy.pool and f"pool {policy.pool}", *(f"{flag} {value}" for flag, value in flags.items()))
+            yield Fact("Backup", rules or "anywhere")
+        if status.members:
+            counts = (f"{count.ready} of {count.wanted} {name} ready" for name, count in status.members.items())
+            yield Fact("Members", joined(*counts))
+        if (broken := status.broken) is not None:
+            culprit = job_ref(broken.job, self.resource.project)
+            yield Fact("Broken", f"since {rfc3339(broken.since)}, by {broken.job}", culprit)
+
+    def explain(self, tx: Tx, _sources: Sources) -> Findings:
+        jobs = [job for job in resources.children(tx, self.resource.uid) if isinstance(job, Job)]
+        rows = tuple(JobPresenter(job, tx.now).status_row() for job in jobs)
+        sections = [Section("children", "Jobs", rows), permits.held_by(jobs, tx.now)]
+        if self.resource.status.broken:
+            return Findings(sections, (self.command("restart"),))
+        return Findings(sections, tuple(f"rmctl why {name}" for name, status, *_ in rows if status != "True")[:1])

@@ -1,0 +1,78 @@
+"""The presenter of drains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import utc_time
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.names import Ref, job_ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+JOB_ORDER = ("stuck", "migrating", "terminated", "moved", "migrated")
+MOVING_REASONS = ("Migrating", "Waiting")
+
+
+class DrainPresenter(Presenter[Drain]):
+    kind = "drain"
+    lists_conditions = False
+
+    def detail(self) -> str:
+        """`3 of 6 moved, 1 stuck, 39s left, forced` while jobs are moving."""
+        status, counts = self.resource.status, self.resource.status.counts
+        if self.ready.reason not in MOVING_REASONS:
+            return self.ready.message
+        parts = [f"{counts.moved} of {counts.total} moved", f"{counts.stuck} stuck" if counts.stuck else ""]
+        if status.ends_at is not None:
+            left = status.ends_at - self.now
+            parts.append(f"{format_duration(left)} left" if left > 0 else "time is up")
+        return joined(*parts, "forced" if status.force else "")
+
+    def has_subject(self) -> bool:
+        return self.ready.reason not in (*MOVING_REASONS, "Cancelled")
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.spec, self.resource.status
+        forced = "; the jobs that are left then end with the machine" if status.force else ""
+        yield Fact("Node", spec.node, Ref("node", spec.node))
+        yield Fact("Phase", status.phase)
+        yield Fact("Moved", f"{status.counts.moved} of {status.counts.total}")
+        yield Fact("Stuck", str(status.counts.stuck))
+        yield Fact("Started", utc_time(status.started) if status.started else "-")
+        yield Fact("Ends", (utc_time(status.ends_at) if status.ends_at else "-") + forced)
+        if spec.reason:
+            yield Fact("Reason", spec.reason, wide=True)
+
+    def details(self, _tx: Tx) -> Iterable[Section]:
+        """Job, state, reason and migration. Jobs that cannot move come first."""
+        jobs = sorted(self.resource.status.jobs, key=lambda job: (JOB_ORDER.index(job.status), job.project, job.job_id))
+        rows = tuple(
+            (
+                Link(job_ref(job.job_id, job.project)),
+                job.status,
+                job.reason,
+                Link(Ref("migration", job.migration_id, job.project)) if job.migration_id else "",
+            )
+            for job in jobs
+        )
+        yield Section("jobs", "Jobs", rows)
+
+    def explain(self, tx: Tx, _sources: Sources) -> Findings:
+        return Findings(list(self.details(tx)), self._next_steps(tx))
+
+    def _next_steps(self, tx: Tx) -> tuple[str, ...]:
+        """A stuck drain gets both ways out. A node that is gone or being terminated cannot be uncordoned."""
+        name, status = self.resource.spec.node, self.resource.status
+        node = resources.find(tx, Ref("node", name))
+        if node is None and status.phase == "done":
+            return ("rmctl get nodes",)
+        if node is not None and node.status.terminate is not None:
+            return (f"rmctl why {node.ref}",)
+        if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
+            first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
+            return (first, f"rmctl uncordon {name}")
+        return (f"rmctl uncordon {name}",) if status.over else (f"rmctl get {self.title} -w",)

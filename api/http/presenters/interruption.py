@@ -1,0 +1,62 @@
+"""The presenter of interruptions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
+from rmctl.api.http.presenters.drain import DrainPresenter
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import utc_time
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.names import Ref, job_ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+class InterruptionPresenter(Presenter[Interruption]):
+    kind = "interruption"
+
+    def detail(self) -> str:
+        """`spot-interruption, 1m09s to the deadline`"""
+        status = self.resource.status
+        deadline, lapses_at = status.deadline, status.lapses_at
+        if status.outcome:
+            return joined(status.kind, self.ready.message)
+        if deadline is not None and deadline > self.now:
+            return f"{status.kind}, {format_duration(deadline - self.now)} to the deadline"
+        lapse = f"lapses in {format_duration(lapses_at - self.now)}" if lapses_at and lapses_at > self.now else ""
+        return joined(status.kind, "no deadline" if deadline is None else "the deadline has passed", lapse)
+
+    def has_subject(self) -> bool:
+        return self.ready.reason != "Withdrawn"
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.spec, self.resource.status
+        deadline, drain = status.deadline or spec.deadline, status.drain
+        yield Fact("Node", spec.node, Ref("node", spec.node))
+        yield Fact("Notice", f"{status.kind}, from {spec.source}")
+        yield Fact("Noticed", utc_time(status.noticed_at) if status.noticed_at else "-")
+        yield Fact("Deadline", utc_time(deadline) if deadline else "none")
+        yield Fact("Drain", f"{drain.name}, {drain.phase}", Ref("drain", drain.name)) if drain else Fact("Drain", "-")
+        yield Fact("Lapses", utc_time(status.lapses_at) if status.lapses_at else "-")
+        if spec.reason:
+            yield Fact("Reason", spec.reason, wide=True)
+
+    def explain(self, tx: Tx, _sources: Sources) -> Findings:
+        node, status = self.resource.spec.node, self.resource.status
+        drain = resources.find(tx, Ref("drain", node))
+        drains = (cause_row(DrainPresenter(drain, tx.now)),) if isinstance(drain, Drain) else ()
+        sections = [
+            Section("drain", "Drain", drains),
+            Section("moved-jobs", "Moved in time", tuple(Link(job_ref(job)) for job in status.moved_jobs)),
+            Section("lost-jobs", "Lost with the machine", tuple(Link(job_ref(job)) for job in status.lost_jobs)),
+        ]
+        return Findings(sections, (f"rmctl why node/{node}" if status.outcome else f"rmctl get drain/{node} -w",))
+
+
+def cause_row(cause: DrainPresenter | InterruptionPresenter) -> tuple[str, ...]:
+    """Name, progress and stated reason."""
+    return (Link(cause.resource.ref), cause.summary().detail, cause.resource.spec.reason)

@@ -1,0 +1,391 @@
+"""The presenter of jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from rmctl.api.http.presenters import history, machines, moves, permits
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.api.http.services import Explanation
+from rmctl.resources import conditions
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339, utc_time
+from rmctl.resources.kinds.job import Clock, Job, LastExit, Run
+from rmctl.resources.kinds.job_files import JobFile
+from rmctl.resources.kinds.job_references import Place
+from rmctl.resources.kinds.migration import Migration
+from rmctl.resources.labels import uses_label
+from rmctl.resources.names import Ref, job_ref, people
+from rmctl.resources.quantities import KIB, format_requirements, size_of
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.exits import exit_status
+from rmctl.resources.records.images import SHORT_DIGEST
+from rmctl.resources.records.local_times import near
+from rmctl.store import nodes, resources
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+
+OUTPUT_LINES = 5
+MAX_RUNS = 5
+RUN_PROBLEMS = ("RunFailed", "RunMissed")
+START_REFUSALS = ("NoProgram", "NoImage", "NotShared")
+"""The nodes that have capacity lack something else, so more capacity would not help."""
+
+
+class JobPresenter(Presenter[Job]):
+    kind = "job"
+
+    def where(self, _tiers: Tiers) -> str:
+        return self.resource.status.node or ""
+
+    def detail(self) -> str:
+        clock = self.resource.status.schedule
+        detail = (clock and self._cron_detail(clock)) or self._instance_detail()
+        move = self.resource.status.move
+        # While it is stopping or starting, the message already names both nodes.
+        if move is not None and self.holds("Moving") and self.ready.reason not in ("Stopping", "Starting"):
+            target = f" to {move.target_node}" if move.target_node else ""
+            progress = joined(f"moves{target}, {move.phase}", move.reason, separator=": ")
+            detail = progress if self.ready.reason == "Moving" else f"{detail}; {progress}"
+        return joined(detail, self._no_restart if runs_stopped(self.resource) else "", separator="; ")
+
+    def has_subject(self) -> bool:
+        clock, reason = self.resource.status.schedule, self.ready.reason
+        if clock is not None and clock.run is None:
+            return reason in RUN_PROBLEMS or (reason, self.ready.status) == ("Scheduled", "True")
+        return reason in ("Completed", "DataLost")
+
+    def predicate(self) -> str:
+        ready_at = self.resource.status.ready_at
+        if self.ready.reason != "Running" or ready_at is None:
+            return ""
+        return f"{self.ready.message.rstrip('.') or 'runs'}, ready for {format_duration(self.now - ready_at)}."
+
+    def sentence(self) -> str:
+        sentence = super().sentence()
+        if self.resource.deleting or not runs_stopped(self.resource):
+            return sentence
+        return f"{sentence.rstrip('.')}. After `rmctl stop` it is {self._no_restart}."
+
+    def status_row(self) -> tuple[str, str, str, str]:
+        name, status, reason, message = super().status_row()
+        return name, status, reason, f"{message}; {self._no_restart}" if runs_stopped(self.resource) else message
+
+    def facts(self) -> Iterable[Fact]:
+        job = self.resource
+        spec, status, requirements = job.spec, job.status, job.spec.requirements
+        owner = Ref("node-service", spec.bundle) if spec.node_service else Ref("bundle", spec.bundle, job.project)
+        yield Fact("Bundle", f"{spec.bundle}, generation {self.generation}", owner)
+        yield Fact("Role", spec.role)
+        if status.node:
+            yield Fact("Place", joined(spec.pool, status.tier, status.zone, separator=" / "), Ref("pool", spec.pool))
+            address = f" ({status.address})" if status.address else ""
+            yield Fact("Node", f"{status.node}{address}", Ref("node", status.node))
+        if status.devices:
+            yield Fact("Devices", joined(*status.devices))
+        yield from _instance_facts(job)
+        yield from _container_facts(job)
+        yield Fact("Asks", format_requirements(requirements.model_dump(by_alias=True)))
+        essential = "essential" if requirements.essential else "not essential"
+        yield Fact("On failure", f"{requirements.on_runtime_failure}, {essential}")
+        yield from _schedule_facts(job)
+        yield from _history_facts(job, self.now)
+
+    def details(self, tx: Tx) -> Iterable[Section]:
+        job = self.resource
+        if files := sorted(job.spec.files.items()):
+            rows = (_file_row(path, file, job.project) for path, file in files)
+            yield Section("files", "Files", (("PATH", "SIZE", "FROM"), *rows))
+        yield Section("uses", "Uses the address of", tuple(dict.fromkeys(_peer_rows(job))))
+        yield Section("used-by", "Its address is used by", tuple((Link(user),) for user in _address_users(tx, job)))
+        clock = job.status.schedule or Clock()
+        if runs := [*filter(None, [clock.run]), *clock.runs]:
+            yield Section("runs", "Runs", (("DUE", "STARTED", "TOOK", "NODE", "OUTCOME"), *map(_run_row, runs)))
+
+    def explain(self, tx: Tx, sources: Sources) -> Findings:
+        job, plan = self.resource, sources.explanation
+        migration = moves.find_migration(tx, job)
+        sections = [*(self._plan_sections(plan) if plan else ()), *_evidence(tx, job, migration)]
+        if plan is not None and plan.command and _is_unschedulable(job) and not machines.backoffs_for(tx, job).rows:
+            return Findings(sections, (plan.command,))
+        usual = next_steps(tx, job) if migration is None else moves.next_steps(migration)
+        return Findings(sections, permits.next_steps(tx, job) or usual)
+
+    @property
+    def _no_restart(self) -> str:
+        return f"not started again until `rmctl start {people(self.resource.name)}`"
+
+    def _cron_detail(self, clock: Clock) -> str:
+        """`next run 14:15; last run took 41s`, in the schedule's time zone. Empty if the usual detail applies."""
+        schedule, pid, reason = self.resource.spec.schedule, self.resource.status.pid, self.ready.reason
+
+        def local(at: float) -> str:
+            return near(at, self.now, schedule.time_zone if schedule else "UTC")
+
+        next_run = "" if clock.next_run_time is None else f"next run {local(clock.next_run_time)}"
+        if reason in RUN_PROBLEMS and (last := clock.problem) is not None:
+            problem = f"run of {local(last.time)} {'failed' if reason == 'RunFailed' else 'did not start'}"
+            current = f"runs now, pid {pid}" if clock.run and pid else next_run
+            return joined(f"{problem}: {last.detail}", current, separator="; ")
+        if reason == "Scheduled" and not clock.run:
+            took = next((run.ran_seconds for run in clock.runs if run.outcome == "succeeded"), None)
+            return next_run + ("" if took is None else f"; last run took {format_duration(took)}")
+        return f"pid {pid}, run of {local(clock.run.time)}" if reason == "Running" and clock.run and pid else ""
+
+    def _instance_detail(self) -> str:
+        job, status = self.resource, self.resource.status
+        used, ceiling = status.restarts.last_hour, status.restarts.ceiling
+        restarts = f"{used} of {ceiling} restarts" if used and ceiling is not None else ""
+        match self.ready.reason:
+            case "Running" if status.pid:
+                attempt = joined(f"attempt {status.attempt}", restarts) if status.attempt > 1 else ""
+                return joined(f"pid {status.pid}", *status.ports, attempt)
+            case "Dormant":
+                is_manual = job.spec.start_mode == "manual" and not _is_stopped(job)
+                return "startMode manual" if is_manual else f"stopped, {self._no_restart}"
+            case "NoFit" | "Provisioning" if unschedulable := self.holds("Unschedulable"):
+                return unschedulable.message or self.ready.message
+            case "CrashLooping" | "Recovering":
+                ended = (_exit_status(status.last_exit) or status.last_exit.reason) if status.last_exit else ""
+                return joined(ended, _next_start(status.next_start_at, self.now), restarts, separator="; ")
+            case "Completed":
+                return (_exit_status(status.last_exit) or "exit 0") if status.last_exit else "completed"
+            case _:
+                return self.ready.message
+
+    def _plan_sections(self, plan: Explanation) -> Iterator[Section]:
+        if plan.sentence.rstrip(".") not in self.sentence():
+            yield Section("planned", "Planned just now", (plan.sentence,))
+        yield Section("refused-nodes", "Why each node was refused", tuple(plan.nodes))
+        if _stored_reason(self.resource) not in START_REFUSALS:
+            suggestions = tuple(f"{number}. {text}" for number, text in enumerate(plan.would_fit, 1))
+            yield Section("would-fit", "Would fit if", suggestions)
+
+
+def runs_stopped(job: Job) -> bool:
+    """Whether the job still has a node after `rmctl stop`."""
+    return _is_stopped(job) and bool(job.status.node)
+
+
+def _is_stopped(job: Job) -> bool:
+    """A job with startMode manual is inactive by default, without having been stopped."""
+    return not job.spec.active and "active" in job.spec.model_fields_set
+
+
+def _stored_reason(job: Job) -> str:
+    """The Ready reason, even if it is stale."""
+    ready = conditions.find(job.status.conditions, "Ready")
+    return "" if ready is None else ready.reason
+
+
+def _is_unschedulable(job: Job) -> bool:
+    return not job.status.node and _stored_reason(job) == "NoFit"
+
+
+def _exit_status(last: LastExit) -> str:
+    return exit_status(last.code, last.signal, unknown="")
+
+
+def _next_start(at: float | None, now: float) -> str:
+    if at is None:
+        return ""
+    return f"next start in {format_duration(at - now)}" if at > now else "the next start is due"
+
+
+def _instance_facts(job: Job) -> Iterator[Fact]:
+    status = job.status
+    if status.pid:
+        yield Fact("Instance", f"{status.instance_key or job.spec.role}, attempt {status.attempt}, pid {status.pid}")
+        yield Fact("Started", "" if status.started_at is None else utc_time(status.started_at))
+        if job.spec.requirements.required_cores:
+            unpinned = f"not pinned: {status.unpinned_reason}" if status.unpinned_reason else "no pinning reported"
+            yield Fact("CPUs", f"pinned to {status.cpus}" if status.cpus else unpinned, wide=True)
+    elif status.next_start_at and status.attempt:
+        yield Fact("Instance", f"none; the last was attempt {status.attempt}")
+        yield Fact("Starts", f"{utc_time(status.next_start_at)}, attempt {status.attempt + 1}")
+    if status.move is not None and status.migration:
+        migration, target = Ref("migration", status.migration, job.project), status.move.target_node
+        yield Fact("Moves", f"{status.move.strategy}, phase {status.move.phase}", migration)
+        yield Fact("Target", target or "no place yet", Ref("node", target) if target else None)
+
+
+def _container_facts(job: Job) -> Iterator[Fact]:
+    spec, status = job.spec, job.status
+    if spec.image:
+        yield Fact("Image", joined(spec.image, (status.image_digest or "")[:SHORT_DIGEST]))
+    if spec.image and spec.container is not None and spec.container.volumes:
+        volumes = joined(*(f"{source} at {path}" for path, source in spec.container.volumes.items()))
+        yield Fact("Volumes", joined(volumes, status.data_node, separator=" on "))
+
+
+def _schedule_facts(job: Job) -> Iterator[Fact]:
+    schedule, clock = job.spec.schedule, job.status.schedule or Clock()
+    if schedule is not None:
+        yield Fact("Schedule", f"{schedule.cron} ({schedule.time_zone}), overlap {schedule.overlap}", wide=True)
+        for label, at in (("Next run", clock.next_run_time), ("Last success", clock.last_success_time)):
+            yield Fact(label, "-" if at is None else rfc3339(at))
+
+
+def _history_facts(job: Job, now: float) -> Iterator[Fact]:
+    status, restarts = job.status, job.status.restarts
+    if status.waiting_since is not None and not status.node:
+        yield Fact("Waiting", f"{format_duration(int(now - status.waiting_since))}, {status.plans} plans", wide=True)
+    if status.attempt or restarts.last_hour:
+        limit = "" if restarts.ceiling is None else f" of {restarts.ceiling}"
+        yield Fact("Restarts", f"{restarts.last_hour}{limit} in the last hour")
+        totals = (f"{getattr(restarts, cause)} {cause}" for cause in ("failed", "lost", "reclaimed", "moved"))
+        yield Fact("In all", joined(*totals))
+    if (last := status.last_exit) is not None:
+        ran = f"ran {format_duration(last.ran_seconds)}"
+        yield Fact("Last exit", joined(utc_time(last.at), _exit_status(last), last.reason, ran, last.node))
+
+
+def _file_row(path: str, file: JobFile, project: str) -> tuple[str, ...]:
+    if file.secret:
+        return (path, "-", f"secret {file.secret}, key {file.key}")
+    source = Link(Ref("template", file.template, project)) if file.template else "its bundle"
+    size = size_of(file.bytes) if file.bytes >= KIB else f"{file.bytes} bytes"
+    return (path, size, f"{source}, filled in" if file.fill else source)
+
+
+def _peer_rows(job: Job) -> Iterator[tuple[str, ...]]:
+    """Name, address and node of each job whose address this job uses."""
+    for reference, places in job.spec.peers.items():
+        for place in places:
+            yield (Link(job_ref(place.job, job.project), place.job), _address(place), place.node or "its own node")
+        if not places:
+            yield (reference.partition(".")[0], "no address yet", "")
+
+
+def _address(place: Place) -> str:
+    host = "-" if place.address.startswith("$") else place.address
+    return host if place.port is None else f"{host}:{place.port}"
+
+
+def _address_users(tx: Tx, job: Job) -> list[Ref]:
+    """The jobs that use this job's address, in its own bundle and in others."""
+    name, labels = people(job.name), (("rmctl/bundle", job.spec.bundle), (uses_label(job.spec.bundle), "true"))
+    users = {
+        other.ref
+        for label in labels
+        for other in resources.labelled(tx, "job", *label, job.project)
+        if any(place.job == name and place.node for places in other.spec.peers.values() for place in places)
+    }
+    return sorted(users, key=str)
+
+
+def _run_row(run: Run) -> tuple[str, ...]:
+    has_ended = run.outcome != "open"
+    if not has_ended:
+        outcome = "going" if run.started_at else "waits for its start"
+    else:
+        outcome = run.outcome if run.outcome == "succeeded" else f"{run.outcome}: {run.detail or '-'}"
+    return (
+        rfc3339(run.time) + (" (by rmctl restart)" if run.requested else ""),
+        utc_time(run.started_at) if run.started_at else "-",
+        format_duration(run.ran_seconds) if has_ended and run.started_at else "-",
+        run.node or "-",
+        outcome + _skipped(run),
+    )
+
+
+def _skipped(run: Run) -> str:
+    return f"; {run.skipped} more left out" if run.skipped else ""
+
+
+def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section]:
+    yield from [moves.must_leave(tx, job)] if migration is None else moves.sections(tx, migration)
+    if (deferred := job.status.deferred) is not None:
+        yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
+    yield permits.around(tx, job)
+    yield from launch_sections(tx, job)
+    runs = (job.status.schedule or Clock()).runs[:MAX_RUNS]
+    rows = tuple((rfc3339(run.time), run.outcome, run.node or "-", run.detail + _skipped(run)) for run in runs)
+    yield Section("last-runs", "Last runs", rows)
+    if exited := [instance for instance in nodes.list_instances(tx, uid=job.uid) if not instance.alive]:
+        yield Section("exits", "Exits", tuple(map(exit_cells, sorted(exited, key=lambda instance: -instance.at))))
+        yield last_output(tx, job)
+    if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
+        yield Section("history", "How it got here", history.steps(tx, job))
+        yield Section("choice", "Why this node", history.choice(tx, job))
+
+
+def launch_sections(tx: Tx, job: Job) -> list[Section]:
+    """The instance that the job, its move or its update is waiting for, and the launches that have failed."""
+    if (awaited := machines.awaited(tx, job)) is not None:
+        return [*machines.launch_sections(tx, awaited), machines.backoffs_for(tx, job)]
+    if _is_unschedulable(job) or moves.lacks_target(job):
+        return [machines.console(tx, job.spec.pool), machines.backoffs_for(tx, job)]
+    return []
+
+
+def exit_cells(instance: Instance) -> tuple[str, ...]:
+    return (
+        rfc3339(int(instance.at)),
+        f"attempt {instance.attempt}",
+        f"ran {format_duration(instance.ran_seconds)}",
+        instance.node,
+        joined(exit_status(instance.code, instance.signal), instance.reason, separator=": "),
+    )
+
+
+def last_output(tx: Tx, job: Job, attempt: int | None = None) -> Section:
+    """Of the newest instance if `attempt` is None."""
+    tail = next((tail for tail in nodes.list_log_tails(tx, job.uid) if attempt in (None, tail.attempt)), None)
+    lines = tail.text.decode("utf-8", "replace").splitlines()[-OUTPUT_LINES:] if tail else []
+    return Section("output", f"Last output of attempt {tail.attempt if tail else 0}", tuple(lines), is_output=True)
+
+
+def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
+    """A silent node comes first: nothing else helps the job until the node is back or given up."""
+    name = people(job.name)
+    node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
+    ready = conditions.find(job.status.conditions, "Ready")
+    if (
+        node is not None
+        and node.status.phase in machines.UNREACHABLE_PHASES
+        and (ready is None or ready.status != "True")
+    ):
+        return (f"rmctl describe {node.ref}", machines.mark_lost_command(node.name))
+    stalled = conditions.find(job.status.conditions, "Stalled")
+    if stalled is not None and stalled.status == "True" and stalled.reason == "InvalidSpec":
+        return (f"rmctl edit {job.belongs_to}", f"rmctl restart {job.belongs_to}")
+    if job.status.node and not job.spec.active:
+        return (f"rmctl start {name}",)
+    match ready.reason if ready else "":
+        case "NoFit" if job.spec.node_service:
+            return (f"rmctl why node/{job.spec.node}",)
+        case "NoFit" if machines.backoffs_for(tx, job).rows:
+            return (f"rmctl describe pool/{job.spec.pool}",)
+        case "NoFit" if not _has_nodes(tx, job.spec.pool):
+            return (_enlarge(tx, job.spec.pool),)
+        case "Provisioning" if job.status.node:
+            return (f"rmctl get node/{job.status.node} -w",)
+        case "NoFit" | "Provisioning":
+            return (f"rmctl edit {job.belongs_to}", _enlarge(tx, job.spec.pool))
+        case "NoProgram" | "NoImage" | "NotShared":
+            return (f"rmctl restart {name}",)
+        case "RunFailed":
+            return (f"rmctl logs {name} --previous", f"rmctl restart {name}   # runs it now")
+        case "RunMissed" | "Scheduled" if job.spec.by_clock and not job.status.node:
+            return (f"rmctl restart {name}   # runs it now",)
+        case "CrashLooping" | "Recovering" | "Broken" | "Dropped":
+            return (f"rmctl logs {name} --previous", f"rmctl restart {job.belongs_to}")
+        case "Dormant":
+            return (f"rmctl start {name}",)
+        case _:
+            return (f"rmctl logs {name} -f",) if job.status.node else (f"rmctl describe {job.ref}",)
+
+
+def _has_nodes(tx: Tx, pool: str) -> bool:
+    """Reads the nodes only if the pool has no capacity."""
+    has_capacity = any(capacity for capacity, _ in ledger.rollup(tx, pool).values())
+    return has_capacity or any(node.spec.pool == pool for node in resources.list_all(tx, "node"))
+
+
+def _enlarge(tx: Tx, name: str) -> str:
+    """A pool of registered machines has room for more jobs only once another machine joins."""
+    pool = resources.find(tx, Ref("pool", name))
+    fixed = pool is None or all(tier.scale_out == "fixed" for tier in pool.spec.tiers)
+    return f"rmctl node join NAME --pool {name}" if fixed else f"rmctl edit pool/{name}"

@@ -1,0 +1,135 @@
+"""The sections about moves that the reports of jobs, nodes and migrations share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from rmctl.api.http.presenters.base import joined
+from rmctl.api.http.presenters.drain import DrainPresenter
+from rmctl.api.http.presenters.interruption import InterruptionPresenter, cause_row
+from rmctl.api.http.presenters.report import Link, Row, Section
+from rmctl.controllers.move_rules import is_past_return
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.job import MOVE_ENDS, Job, MovePhase
+from rmctl.resources.kinds.migration import Migration, MigrationStatus, PhaseTimes, Strategy
+from rmctl.resources.names import Ref, people
+from rmctl.resources.records.event import AUDIT, CHRONICLE
+from rmctl.store import events, resources
+from rmctl.store.db.transaction import Tx
+
+PHASES: Mapping[Strategy, tuple[MovePhase, ...]] = {
+    "stopThenStart": ("pending", "placing", "preparing", "stoppingSource", "startingTarget"),
+    "overlap": ("pending", "placing", "preparing", "startingTarget", "stoppingSource"),
+    "handover": ("pending", "placing", "preparing", "startingTarget", "awaitingTarget", "cutover", "stoppingSource"),
+}
+"""The phases of a successful move, in order."""
+NO_RETURN = "from here on it cannot be aborted"
+
+
+def sections(tx: Tx, migration: Migration) -> Iterator[Section]:
+    """Why the job is moving, how far it is, and what happens at the next deadline."""
+    status, creator = migration.status, _creator(tx, migration)
+    request = (Link(migration.ref), creator and f"asked for by {creator}", migration.spec.reason)
+    causes = map(cause_row, evacuations(tx, status.source_node) if status.source_node else ())
+    yield Section("move-causes", "Moves because", (request, *causes))
+    if status.phases:
+        yield Section("phases", "Phases of the move", tuple(_phase_rows(status, tx.now)))
+    if status.phases and status.phases[-1].name not in MOVE_ENDS:
+        yield Section("phase-deadline", "If this phase does not end in time", (_at_deadline(tx, status),))
+
+
+def next_steps(migration: Migration) -> tuple[str, ...]:
+    job, status = migration.spec.job, migration.status
+    if status.outcome == "done":
+        return (f"rmctl describe job/{job}",)
+    if status.over:
+        return (f"rmctl why job/{job}", f"rmctl migrate {job}")
+    watch = f"rmctl get {migration.ref} -w"
+    if status.phases and is_past_return(_strategy(status), status.phases[-1].name):
+        return (watch,)
+    return (watch, f"rmctl migration abort {migration.name} --reason TEXT")
+
+
+def timing(phase: PhaseTimes, now: float) -> tuple[str, str]:
+    """The time that a phase has taken, and its limit."""
+    elapsed = (now if phase.ended_at is None else phase.ended_at) - phase.started_at
+    limit = "" if phase.deadline is None else f"of {format_duration(phase.deadline - phase.started_at)}"
+    return "" if phase.name in MOVE_ENDS else format_duration(elapsed), limit
+
+
+def evacuations(tx: Tx, node: str) -> Iterator[DrainPresenter | InterruptionPresenter]:
+    """The node's interruption and drain, unless they are over."""
+    interruption, drain = (resources.find(tx, Ref(kind, node)) for kind in ("interruption", "drain"))
+    if isinstance(interruption, Interruption) and interruption.status.outcome is None:
+        yield InterruptionPresenter(interruption, tx.now)
+    if isinstance(drain, Drain) and not drain.status.over:
+        yield DrainPresenter(drain, tx.now)
+
+
+def must_leave(tx: Tx, job: Job) -> Section:
+    """What the drain of its node says about a job that is not moving."""
+    drain, key = _running_drain(tx, job.status.node), (people(job.name), job.project)
+    entries = drain.status.jobs if drain else ()
+    rows = ((Link(drain.ref), e.status, e.reason) for e in entries if drain and (e.job_id, e.project) == key)
+    return Section("must-leave", "Has to leave its node because of", tuple(rows))
+
+
+def find_migration(tx: Tx, job: Job) -> Migration | None:
+    name = job.status.migration
+    migration = None if name is None else resources.find(tx, Ref("migration", name, job.project))
+    return migration if isinstance(migration, Migration) else None
+
+
+def lacks_target(job: Job) -> bool:
+    """Whether a move or an update of the job is still looking for a node."""
+    move, deferred = job.status.move, job.status.deferred
+    if move is not None and not move.over:
+        return move.phase == "placing" or (move.phase == "preparing" and move.target_node is None)
+    return deferred is not None and deferred.reason == "NoFit"
+
+
+def _strategy(status: MigrationStatus) -> Strategy:
+    return status.strategy or "stopThenStart"
+
+
+def _running_drain(tx: Tx, node: str | None) -> Drain | None:
+    drain = resources.find(tx, Ref("drain", node)) if node else None
+    return drain if isinstance(drain, Drain) and drain.runs else None
+
+
+def _creator(tx: Tx, migration: Migration) -> str:
+    """The user who created it; empty if a drain did."""
+    recent = events.list_for(tx, uid=migration.uid, limit=20, without=CHRONICLE)
+    return next((str(event.payload.get("by") or "") for event in reversed(recent) if event.type == AUDIT), "")
+
+
+def _phase_rows(status: MigrationStatus, now: float) -> Iterator[Row]:
+    """Name, time taken, limit and a remark for each phase, including the future ones."""
+    *past, current = status.phases
+    is_over = current.name in MOVE_ENDS
+    yield from ((phase.name, *timing(phase, now), "") for phase in past)
+    yield (current.name, *timing(current, now), joined("" if is_over else "now", status.reason, separator=": "))
+    order = PHASES[_strategy(status)]
+    for name in () if is_over else order[order.index(current.name) + 1 :]:
+        yield (name, "", "", NO_RETURN if name == "stoppingSource" else "")
+
+
+def _at_deadline(tx: Tx, status: MigrationStatus) -> str:
+    """What happens at the first deadline: the current phase's, or the eviction from the source node."""
+    phase, source, drain = status.phases[-1], status.source_node or "", _running_drain(tx, status.source_node)
+    evicted_at = drain.status.ends_at if drain and drain.status.force else None
+    can_abort = not is_past_return(_strategy(status), phase.name)
+    if can_abort and evicted_at is not None and (phase.deadline is None or evicted_at <= phase.deadline):
+        left = format_duration(evicted_at - tx.now)
+        return f"in {left} the forced drain of {source} evicts the job, which is down until it starts elsewhere"
+    if phase.deadline is None:
+        return "the move waits for as long as it takes, and the job runs meanwhile"
+    left = format_duration(phase.deadline - tx.now)
+    if can_abort:
+        return f"in {left} the move is aborted, and the job stays on {source}"
+    if phase.name == "startingTarget":
+        return f"in {left} the move ends: the job stays if it runs by then, and is placed anew if not"
+    then = ", then the new one starts" if _strategy(status) == "stopThenStart" else "; the new one runs"
+    return f"in {left} the old instance is killed{then}"

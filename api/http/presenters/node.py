@@ -1,0 +1,200 @@
+"""The presenter of nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from rmctl.api.http.presenters import machines, moves
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
+from rmctl.api.http.presenters.interruption import cause_row
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.api.http.services import DrainPlanner
+from rmctl.controllers.machine_effects import last_termination
+from rmctl.controllers.messages import counted
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.drain import DrainSpec
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref, people
+from rmctl.resources.quantities import format_number
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.messages import on_one_line
+from rmctl.store import effects, nodes, resources
+from rmctl.store.capacity import ledger, volumes, windows
+from rmctl.store.capacity.ledger import DRAINING
+from rmctl.store.db.transaction import Tx
+
+UNITS = {"memory": " MiB"}
+LAUNCH_REASONS = ("Booting", "ProvisionFailed")
+TRANSIENT_CODES = ("UNKNOWN", "LATER", "THROTTLED")
+"""Failures that are not the provider's decision."""
+
+
+class NodePresenter(Presenter[Node]):
+    kind = "node"
+
+    def where(self, tiers: Tiers) -> str:
+        spec = self.resource.spec
+        return joined(spec.tier or tiers.get(spec.pool) or spec.pool, self.resource.status.zone or spec.zone)
+
+    def detail(self) -> str:
+        """The claims or the problem, and then the reasons why it takes no new jobs."""
+        spec, status = self.resource.spec, self.resource.status
+        causes: dict[str, list[str | None]] = {}
+        for block in status.no_schedule:
+            causes.setdefault(block.reason.lower(), []).append(spec.cordon_reason if block.by == "spec" else block.by)
+        if spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS:
+            causes.pop("unreachable", None)  # the message already says that its agent has not connected
+        blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
+        # A redacted node has neither a message nor a list of jobs.
+        state = self._claims() if self.ready.reason == "Connected" and self.ready.message else self.ready.message
+        return joined(state, "spare" if self.resource.is_spare else "", *blocks)
+
+    def has_subject(self) -> bool:
+        """The messages about a cloud instance's launch and termination have the instance as their subject."""
+        status, reason = self.resource.status, self.ready.reason
+        is_launching = reason in (*LAUNCH_REASONS, "Provisioning") and status.machine is not None
+        return is_launching or (reason == "Lost" and status.given_up and self.resource.spec.provider != "agent")
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.spec, self.resource.status
+        heartbeat = status.last_heartbeat
+        yield Fact("Pool", spec.pool, Ref("pool", spec.pool))
+        yield Fact("Generation", self.generation)
+        yield Fact("Address", status.address or "-")
+        yield Fact("Zone", status.zone or spec.zone or "-")
+        yield Fact("Phase", status.phase)
+        yield Fact("Heartbeat", "-" if heartbeat is None else f"{format_duration(int(self.now - heartbeat))} ago")
+        yield Fact("Agent", status.agent_version or "-")
+        yield Fact("Provides", joined(*status.capabilities) or "-")
+        if spec.provider != "agent":
+            yield Fact("Machine", status.provider_id or "-")
+            yield Fact("Type", f"{spec.instance_type} of {spec.provider}, tier {spec.tier}")
+        for name, amount in sorted(status.capacity.items()):
+            reserved, cap, free = map(format_number, (amount.reserved, amount.cap, amount.free))
+            yield Fact(name, f"{reserved} of {cap}{UNITS.get(name, '')} claimed, {free} free")
+        for gpu in status.gpus:
+            claimed = f"{format_number(gpu.reserved)} of 1 claimed"
+            yield Fact(f"gpu {gpu.index}", joined(gpu.id, gpu.model, claimed, "" if gpu.healthy else "unhealthy"))
+
+    def details(self, tx: Tx) -> Iterable[Section]:
+        yield Section("jobs", "Jobs", tuple(f"job/{name}" for name in self.resource.status.jobs))
+        causes = ((Link(cause.resource.ref), cause.summary()) for cause in moves.evacuations(tx, self.resource.name))
+        rows = tuple((name, summary.reason, summary.detail) for name, summary in causes)
+        yield Section("leaving", "Jobs leave because of", rows)
+
+    def explain(self, tx: Tx, sources: Sources) -> Findings:
+        node = self.resource
+        termination = _failing_termination(tx, node)
+        drain_advice = _drain_advice(tx, node, sources.preview_drain) if sources.preview_drain else ()
+        sections = [
+            Section(
+                "termination", "To stop paying for it", _remedies(node, termination, tx.now) if termination else ()
+            ),
+            *_evidence(tx, node),
+            Section("drain-advice", "To stop paying for it", drain_advice),
+        ]
+        steps = (f"rmctl drain {node.name}",) if drain_advice else _next_steps(node)
+        return Findings(sections, steps, _refusal(node, termination) if termination else "")
+
+    def _claims(self) -> str:
+        vcpu, devices = self.resource.status.capacity.get("vcpu"), self.holds("DevicesUnhealthy")
+        claimed = f"{vcpu.reserved:g} of {vcpu.cap:g} vcpu claimed" if vcpu else ""
+        claims = joined(claimed, counted(len(self.resource.status.jobs), "job"))
+        return joined(claims, devices.message if devices else "", separator="; ")
+
+
+def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
+    if machines.is_awaited(tx, node):
+        yield from machines.launch_sections(tx, node)
+    facts = nodes.facts(tx, node.name)
+    silence = facts and f"last heartbeat {format_duration(int(tx.now - facts.last_heartbeat))} ago"
+    yield Section("agent", "Agent", (silence or "no agent has connected",))
+    yield Section("idle", "If no job comes", _volume_notice(tx, node) or machines.idle_end(tx, node))
+    blocks = tuple(
+        (row.reason, row.cause or "-", f"for {format_duration(tx.now - row.since)}")
+        for row in ledger.block_rows(tx, node.name)
+    )
+    yield Section("blocks", "No new jobs because", blocks)
+    yield Section("leaving", "Jobs leave because", tuple(map(cause_row, moves.evacuations(tx, node.name))))
+    claims = tuple(
+        (name, f"{_amount(name, claimed)} of {_amount(name, claimable)}{UNITS.get(name, '')} claimed")
+        for name, (claimable, claimed) in windows.reserved_total(tx, node.name).items()
+    )
+    yield Section("capacity", "Room", claims)
+    owners = sorted({allocation.owner for allocation in ledger.list_allocations(tx, node=node.name)})
+    yield Section("jobs", "Jobs", tuple(Link(owner) for owner in owners if owner.kind == "job"))
+    yield Section("reservations", "Reservations", tuple(Link(owner) for owner in owners if owner.kind == "reservation"))
+
+
+def _amount(name: str, value: int) -> str:
+    return f"{value / 1000:g}" if name == "vcpu" else str(value)
+
+
+def _next_steps(node: Node) -> tuple[str, ...]:
+    if node.status.phase in machines.UNREACHABLE_PHASES and not node.status.given_up:
+        return (machines.mark_lost_command(node.name),)
+    if node.status.terminate is not None:
+        return (f"rmctl get {node.ref} -w",)
+    draining = any(block.reason == DRAINING for block in node.status.no_schedule)
+    if draining and node.status.jobs:
+        return (f"rmctl get drain/{node.name} -w",)
+    return (f"rmctl uncordon {node.name}",) if draining or node.spec.cordoned else ()
+
+
+def _failing_termination(tx: Tx, node: Node) -> EffectRecord | None:
+    effect = None if node.status.terminate is None else last_termination(effects.list_open(tx, node.uid))
+    return effect if effect is not None and effect.code and effect.error else None
+
+
+def _refusal(node: Node, termination: EffectRecord) -> str:
+    verb = "has not confirmed the termination of" if termination.code in TRANSIENT_CODES else "refused to terminate"
+    instance = f"{node.status.provider_id}, which may still be running and billed"
+    return f"{node.ref}: {node.spec.provider} {verb} {instance}: {on_one_line(termination.error or '').rstrip('.')}."
+
+
+def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, ...]:
+    if termination.code in TRANSIENT_CODES:
+        remedy = f"check that the server can reach {node.spec.provider}"
+    elif termination.code == "CREDENTIALS":
+        remedy = "allow the server's credentials to terminate it"
+    else:
+        remedy = "remove the cause, such as termination protection"
+    return (
+        f"{remedy}, or terminate {node.status.provider_id} in the provider's console",
+        f"the termination cannot be cancelled, and is retried in {format_duration(termination.available_at - now)}",
+    )
+
+
+def _volume_notice(tx: Tx, node: Node) -> tuple[str, ...]:
+    """Empty unless the instance is idle and holds volumes."""
+    jobs = () if node.status.idle_since is None else volumes.list_jobs_on(tx, node.name)
+    if not jobs:
+        return ()
+    return (
+        "it is kept, because it may hold the only copy of these volumes:",
+        *(
+            f"  {', '.join(dict.fromkeys(job.spec.container.named_volumes))} of job/{people(job.name)}"
+            + ("" if job.project == "default" else f" in project {job.project}")
+            for job in jobs
+            if job.spec.container is not None
+        ),
+        f"to release it and lose the data, delete these jobs or run `rmctl delete node/{node.name}`",
+    )
+
+
+def _drain_advice(tx: Tx, node: Node, preview: DrainPlanner) -> tuple[str, ...]:
+    """Empty unless a drain would move all jobs of this instance to the pool's fixed tier, and lose nothing."""
+    if node.spec.provider == "agent" or not node.status.jobs or node.status.no_schedule:
+        return ()
+    pool = resources.find(tx, Ref("pool", node.spec.pool))
+    fixed = pool.spec.fixed_tier if isinstance(pool, Pool) else None
+    if fixed is None:
+        return ()
+    drain = preview(tx, (node.name,), DrainSpec(node=node.name))
+    names = sorted({job["target"] or "" for job in drain["jobs"]})
+    targets = [resources.find(tx, Ref("node", name)) if name else None for name in names]
+    on_fixed = all(isinstance(target, Node) and target.spec.tier in (None, fixed.name) for target in targets)
+    if not names or not on_fixed or drain["warnings"]:
+        return ()
+    return (f"its jobs fit on {', '.join(names)} in tier {fixed.name}; a drain moves them and terminates the instance",)

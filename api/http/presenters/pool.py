@@ -1,0 +1,123 @@
+"""The presenter of pools."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from rmctl.api.http.presenters import machines
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
+from rmctl.api.http.presenters.job import JobPresenter
+from rmctl.api.http.presenters.report import Fact, Row, Section
+from rmctl.controllers.messages import counted
+from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import instant, utc_time
+from rmctl.resources.kinds.catalog_status import CatalogStatus, TypeStatus
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
+from rmctl.resources.quantities import format_number, format_price, format_spend
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+
+
+class PoolPresenter(Presenter[Pool]):
+    kind = "pool"
+
+    def has_subject(self) -> bool:
+        return self.ready.reason != "NoNodes" and (self.resource.status.node_count > 0 or self.ready.status != "True")
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.spec, self.resource.status
+        yield Fact("Generation", self.generation)
+        yield Fact("Ranking", spec.ranking if isinstance(spec.ranking, str) else "custom")
+        statuses = {tier.name: tier for tier in status.tiers}
+        for tier in spec.tiers:
+            yield from _tier_facts(tier, statuses.get(tier.name))
+        if (spend := status.spend) is not None:
+            yield Fact("Spends", format_spend(spend.per_hour, spend.ceiling, spend.unpriced), wide=True)
+
+    def details(self, _tx: Tx) -> Iterable[Section]:
+        for tier in self.resource.status.tiers:
+            if (catalog := tier.catalog) is not None:
+                yield Section("catalog", f"Catalog of tier {tier.name}", tuple(self._catalog_facts(catalog)))
+                yield Section("instance-types", "", tuple(map(_type_row, catalog.types)))
+                if catalog.types and (unlisted := catalog.type_count - len(catalog.types)) > 0:
+                    yield Section("more-instance-types", "", (f"and {unlisted} more types",))
+
+    def explain(self, tx: Tx, sources: Sources) -> Findings:
+        pool = self.resource
+        nodes, jobs = sources.list_pool(pool.name) if sources.list_pool else _list_pool(tx, pool.name)
+        catalogs = (self._catalog_row(tier.name, tier.catalog) for tier in pool.status.tiers if tier.catalog)
+        sections = [
+            Section("tiers", "Tiers", tuple(map(_tier_row, pool.status.tiers))),
+            Section("catalogs", "Catalogs", tuple(catalogs)),
+            machines.backoffs(pool),
+            Section("nodes", "Nodes", tuple(nodes)),
+            Section("pending-jobs", "Jobs that wait", tuple(jobs)),
+            machines.console(tx, pool.name),
+        ]
+        if jobs:
+            return Findings(sections, (f"rmctl why {jobs[0][0]}",))
+        needs_node = not nodes and pool.spec.elastic_tier is None
+        return Findings(sections, (f"rmctl node join NAME --pool {pool.name}",) if needs_node else ())
+
+    def _catalog_age(self, catalog: CatalogStatus) -> str:
+        at = catalog.refreshed_at
+        return "" if at is None else f"{format_duration(int(max(self.now - at, 0)))} ago"
+
+    def _catalog_facts(self, catalog: CatalogStatus) -> Iterator[Row]:
+        yield "Refreshed", "in progress" if catalog.pending else self._catalog_age(catalog) or "never completely"
+        if catalog.image:
+            yield "Image", catalog.image
+        if catalog.subnet_zones:
+            yield "Subnets", joined(*(f"{subnet} in {zone}" for subnet, zone in catalog.subnet_zones.items()))
+        yield from (("Problem", problem) for problem in catalog.problems)
+
+    def _catalog_row(self, tier: str, catalog: CatalogStatus) -> Row:
+        age = self._catalog_age(catalog)
+        state = "refreshing" if catalog.pending else f"refreshed {age}" if age else "never refreshed completely"
+        return (tier, counted(catalog.type_count, "instance type"), catalog.image and f"image {catalog.image}", state)
+
+
+def _list_pool(tx: Tx, name: str) -> tuple[list[Row], list[Row]]:
+    nodes = (node for node in resources.list_all(tx, "node") if node.spec.pool == name)
+    return (
+        [Presenter(node, tx.now).status_row() for node in nodes],
+        [JobPresenter(job, tx.now).status_row() for job in resources.pending_jobs(tx, name) if isinstance(job, Job)],
+    )
+
+
+def _tier_facts(tier: Tier, status: TierStatus | None) -> Iterator[Fact]:
+    launch_mode = tier.launch_mode if tier.scale_out == "elastic" else ""
+    yield Fact(f"Tier {tier.name}", joined(tier.kind, tier.scale_out, launch_mode, tier.packing_strategy))
+    if status is None:
+        yield Fact("Nodes", "0")
+        return
+    yield Fact("Nodes", joined(_node_count(status), _prospective(status), _free(status)))
+    if status.price_per_hour is not None:
+        yield Fact("Price", format_price(status.price_per_hour), wide=True)
+    for types, place, until, reason in machines.grouped_backoffs(status, "all types"):
+        yield Fact("Avoiding", f"{joined(types, place, separator=' in ')} until {utc_time(instant(until))}")
+        yield Fact("Because", reason or "-")
+
+
+def _tier_row(tier: TierStatus) -> Row:
+    nodes = counted(tier.nodes, "node") if tier.max_nodes is None else f"{_node_count(tier)} nodes"
+    price = "" if tier.price_per_hour is None else format_price(tier.price_per_hour)
+    return (tier.name, joined(nodes, _prospective(tier)), _free(tier), price)
+
+
+def _node_count(tier: TierStatus) -> str:
+    return str(tier.nodes) if tier.max_nodes is None else f"{tier.nodes} of at most {tier.max_nodes}"
+
+
+def _prospective(tier: TierStatus) -> str:
+    return f"{tier.prospective} on the way" if tier.prospective else ""
+
+
+def _free(tier: TierStatus) -> str:
+    return f"{format_number(tier.free_capacity)} vcpu free"
+
+
+def _type_row(type_: TypeStatus) -> Row:
+    vcpu, memory = f"{format_number(type_.total_capacity)} vcpu", f"{type_.memory_mib} MiB {type_.source}"
+    return (type_.instance_type, vcpu, memory, format_price(type_.price_per_hour), type_.gpus)

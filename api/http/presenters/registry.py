@@ -1,0 +1,24 @@
+"""Finds the presenter of a resource: each subclass of `Presenter` in this package serves the kind that it names."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from pkgutil import iter_modules
+from typing import Any
+
+from rmctl.api.http import presenters
+from rmctl.api.http.presenters.base import Presenter
+from rmctl.resources.resource import Resource
+
+
+def _discover() -> dict[str, type[Presenter[Any]]]:
+    for module in iter_modules(presenters.__path__, f"{presenters.__name__}."):
+        import_module(module.name)
+    return {presenter.kind: presenter for presenter in Presenter.__subclasses__()}
+
+
+PRESENTERS = _discover()
+
+
+def present(resource: Resource[Any, Any], now: float) -> Presenter[Any]:
+    return PRESENTERS.get(resource.ref.kind, Presenter)(resource, now)

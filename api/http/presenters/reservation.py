@@ -1,0 +1,13 @@
+"""The presenter of reservations."""
+
+from __future__ import annotations
+
+from rmctl.api.http.presenters.base import Presenter, Tiers, joined
+from rmctl.resources.kinds.reservation import Reservation
+
+
+class ReservationPresenter(Presenter[Reservation]):
+    kind = "reservation"
+
+    def where(self, _tiers: Tiers) -> str:
+        return joined(*dict.fromkeys(held.node for held in self.resource.status.allocations))

@@ -1,0 +1,50 @@
+"""The presenter of spare pools."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
+from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.controllers.kinds.spare_pool.report import describe_counts
+from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.spare_pool import SpareNode, SparePool
+from rmctl.resources.names import Ref
+from rmctl.store.db.transaction import Tx
+
+
+class SparePoolPresenter(Presenter[SparePool]):
+    kind = "spare-pool"
+
+    def detail(self) -> str:
+        stalled = self.holds("Stalled")
+        if self.ready.reason not in ("AtTarget", "Provisioning", "Underflow"):
+            return self.ready.message
+        return joined(
+            describe_counts(self.resource, self.resource.status), stalled.message if stalled else "", separator="; "
+        )
+
+    def facts(self) -> Iterable[Fact]:
+        spec, status = self.resource.spec, self.resource.status
+        yield Fact("Generation", self.generation)
+        yield Fact("Target", str(spec.target_count))
+        yield Fact("Machines", f"{spec.shape.instance_type} in {spec.shape.region}")
+        yield Fact("Taken", f"{status.consumed_last_hour} in the last hour")
+        yield Fact("Warm for", joined(*spec.warm_for) or "-")
+        yield Fact("Reserved for", (joined(*spec.reserved_for) or "-") + (", and for no other" * spec.exclusive))
+        yield from (Fact(node.name, joined(*self._state(node)), Ref("node", node.name)) for node in status.nodes)
+
+    def explain(self, _tx: Tx, _sources: Sources) -> Findings:
+        name, nodes = self.resource.name, self.resource.status.nodes
+        sections = [Section("spares", "Spares", tuple((Link(Ref("node", n.name)), *self._state(n)) for n in nodes))]
+        if stalled := self.holds("Stalled"):
+            verb = "describe" if stalled.reason == "NoAccess" else "edit"
+            kind = "spare-pool" if stalled.reason == "InvalidShape" else "pool"
+            return Findings(sections, (f"rmctl {verb} {kind}/{name}",))
+        return Findings(sections, tuple(f"rmctl why node/{node.name}" for node in nodes if not node.ready)[:1])
+
+    def _state(self, node: SpareNode) -> tuple[str, str]:
+        """Activity and warmth."""
+        since = "" if node.last_activity is None else f" for {format_duration(int(self.now - node.last_activity))}"
+        warmth = f"{node.warmth:.0%} warm" if node.ready and self.resource.spec.warm_for else ""
+        return f"{'idle' if node.ready else 'on its way'}{since}", warmth

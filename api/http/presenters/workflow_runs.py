@@ -1,0 +1,43 @@
+"""The unfinished workflow runs of a custom resource, and the commands that resume them."""
+
+from __future__ import annotations
+
+from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
+from rmctl.store import pauses, workflow_runs, workflow_steps
+from rmctl.store.db.transaction import Tx
+
+
+def active_rows(tx: Tx, owner_uid: str) -> tuple[tuple[str, ...], ...]:
+    """Workflow, state, run id and wait reason."""
+    active = [run for run in workflow_runs.list_of(tx, owner_uid) if run.state in ACTIVE]
+    return tuple((run.workflow, run.state, run.run_id[:8], _wait_reason(tx, run)) for run in active)
+
+
+def resume_commands(tx: Tx, owner_uid: str) -> tuple[str, ...]:
+    """For the runs that are waiting for a person."""
+    return tuple(
+        f"rmctl runs resume {run.run_id[:8]}{'' if _is_at_checkpoint(tx, run) else ' --value JSON'} --reason WHY"
+        for run in workflow_runs.list_of(tx, owner_uid)
+        if run.state == "waiting"
+    )
+
+
+def _is_at_checkpoint(tx: Tx, run: RunRecord) -> bool:
+    step = workflow_steps.find(tx, run.run_id, str(run.waits_for))
+    return step is not None and step.checkpoint
+
+
+def _wait_reason(tx: Tx, run: RunRecord) -> str:
+    if run.state == "waiting" and _is_at_checkpoint(tx, run):
+        return f"waits for a person to resume it from the checkpoint: {run.waits_for}"
+    if run.state == "waiting":
+        return f"waits for a person to record the outcome of a step: {run.waits_for}"
+    if run.error:
+        return run.error
+    hold = pauses.find_hold(tx)
+    if hold is not None and run.state == "pending":
+        return f"the server is paused: {hold.reason}"
+    if run.state == "pending":
+        others = workflow_runs.count(tx, "running")
+        return f"queued behind {others} running" if others else "starts next"
+    return f"runs in process {run.epoch}"
