@@ -80,7 +80,8 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
     if turn := turn_notice(tx, resource.ref):
         sentence, steps = f"{turn}.", (f"rmctl reconcile {resource.ref}",)
     if pause := pause_notice(tx):
-        sentence, steps = f"{sentence.rstrip('.')}. {pause}", (RESUME, *steps)
+        sentence = sentence if sources.announces_pause else f"{sentence.rstrip('.')}. {pause}"
+        steps = (RESUME, *steps)
     facts = tuple(presenter.facts())
     labels = {fact.label for fact in facts}
     return Report(

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources
-from rmctl.api.http.presenters.report import Row, Section
+from rmctl.api.http.presenters.report import Link, Row, Section
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import Alert
+from rmctl.resources.names import Ref, job_ref
 from rmctl.store.db.transaction import Tx
 
 
@@ -18,7 +19,9 @@ class AlertPresenter(Presenter[Alert]):
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
         """The problems that it is watching, and when each is due for a notification."""
         status = self.resource.status
-        rows: list[Row] = [(problem.resource, problem.reason, self._due(problem.due_at)) for problem in status.problems]
+        rows: list[Row] = [
+            (_link(problem.resource), problem.reason, self._due(problem.due_at)) for problem in status.problems
+        ]
         more = [f"and {status.open - len(rows)} more"] if status.open > len(rows) else []
         steps = ("rmctl get resources --problems",) if rows else ()
         return Findings([Section("problems", "Problems", (*rows, *more))], steps)
@@ -26,3 +29,10 @@ class AlertPresenter(Presenter[Alert]):
     def _due(self, at: float) -> str:
         distance = format_duration(int(abs(at - self.now)))
         return f"due in {distance}" if at > self.now else f"due {distance} ago"
+
+
+def _link(stored: str) -> Link:
+    """The status names a resource as `KIND/NAME` or `PROJECT: KIND/NAME`."""
+    project, _, ref = stored.rpartition(": ")
+    kind, _, name = ref.partition("/")
+    return Link(job_ref(name, project) if kind == "job" else Ref(kind, name, project), stored)

@@ -51,6 +51,8 @@ class Sources(NamedTuple):
     preview_drain: DrainPlanner | None = None
     list_pool: Callable[[str], tuple[Sequence[Row], Sequence[Row]]] | None = None
     """The status rows of a pool's nodes and pending jobs, from a caller that has an index of them."""
+    announces_pause: bool = False
+    """Whether the caller itself says that the server is paused, so that the sentence need not."""
 
 
 class Findings(NamedTuple):
@@ -71,6 +73,8 @@ class Presenter(Generic[R]):
     kind: ClassVar[str] = ""
     lists_conditions: ClassVar[bool] = True
     """Whether `why` lists the conditions. Turn it off if the kind's own sections cover them."""
+    runs_instances: ClassVar[bool] = False
+    """Whether the kind runs processes on a node, and therefore has logs and restarts."""
 
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource

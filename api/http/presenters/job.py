@@ -35,6 +35,7 @@ START_REFUSALS = ("NoProgram", "NoImage", "NotShared")
 
 class JobPresenter(Presenter[Job]):
     kind = "job"
+    runs_instances = True
 
     def where(self, _tiers: Tiers) -> str:
         return self.resource.status.node or ""

@@ -20,5 +20,9 @@ def _discover() -> dict[str, type[Presenter[Any]]]:
 PRESENTERS = _discover()
 
 
+def presenter_class(kind: str) -> type[Presenter[Any]]:
+    return PRESENTERS.get(kind, Presenter)
+
+
 def present(resource: Resource[Any, Any], now: float) -> Presenter[Any]:
-    return PRESENTERS.get(resource.ref.kind, Presenter)(resource, now)
+    return presenter_class(resource.ref.kind)(resource, now)
