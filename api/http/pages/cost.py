@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from rmctl.api.http.pages.parts.entries import read_documents
-from rmctl.api.http.summary import counted, moment
+from rmctl.api.http.pages.parts.entries import read_resources
+from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Lines
 from rmctl.store import resources
 from rmctl.store.capacity import usage
@@ -127,9 +127,7 @@ def _days(tx: Tx, today: int) -> tuple[Day, ...]:
 
 def _idle(tx: Tx, lines: Lines, shares: Sequence[Share]) -> tuple[Idle, ...]:
     nodes, prices = {line.stored_name: line for line in lines.of("node")}, {one.node: one.per_hour for one in shares}
-    found = []
-    for line, document in read_documents(tx, (nodes[name] for name in prices if name in nodes)):
-        name, status = line.stored_name, document.get("status") or {}
-        since = moment(status.get("idleSince")) or 0.0
-        found.append(Idle(name, status.get("instanceType") or "", prices[name], since, line.message))
-    return tuple(found)
+    return tuple(
+        Idle(node.name, node.status.instance_type or "", prices[node.name], node.status.idle_since or 0.0, line.message)
+        for line, node in read_resources(tx, (nodes[name] for name in prices if name in nodes))
+    )

@@ -1,58 +1,52 @@
-"""The contents of the page of one resource: its state and the causes, conditions, effects, events, spec and status."""
+"""The page of one resource: its presenter's report, with charts, history and the stored document."""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.explain.why import build_report
-from rmctl.api.http.pages.parts.charts import WIDTH, Hour, Part, hour
+from rmctl.api.http.pages.parts.attempts import Attempt, last_output, list_attempts
+from rmctl.api.http.pages.parts.charts import Hour, hour
+from rmctl.api.http.pages.parts.columns import Named
 from rmctl.api.http.pages.parts.devices import NodeDevice, list_devices
-from rmctl.api.http.pages.parts.entries import Entry, Event, Named, Room, entry, events_of, rooms
+from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entries, events_of, rooms
 from rmctl.api.http.pages.parts.funnel import Stage, funnel
-from rmctl.api.http.pages.parts.output import Cleaner
 from rmctl.api.http.pages.parts.trends import DAY, MONTH, Trend, read_trends
-from rmctl.api.http.pages.render import HOME, address, log_address
+from rmctl.api.http.pages.render import address
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
-from rmctl.api.http.presenters.job import exit_cells
-from rmctl.api.http.presenters.report import Row, Section
-from rmctl.api.http.resources.logs import select_tail
+from rmctl.api.http.presenters.registry import present
+from rmctl.api.http.presenters.report import Link, Report, Row, Section
 from rmctl.api.http.resources.records import effect_document
-from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.services import Explanation
-from rmctl.api.http.summary import condition, fixed_tiers, moment, ready
 from rmctl.controllers.fleet.status_index import Line, Lines
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.defaults import pool_of
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import job_key, label_problem, shown
-from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.event import CHRONICLE
 from rmctl.resources.records.messages import scoped, shortened
-from rmctl.resources.registry import BY_NAME, stored_kind
+from rmctl.resources.registry import stored_kind
 from rmctl.resources.resource import Resource
-from rmctl.resources.wire import to_wire
-from rmctl.store import effects, events, nodes, resources
+from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
 
-EVENTS = 50
-EFFECTS = 20
-MOST_OWNED = 100
-CHANGES = 5
-LAST_LINES = 12
-LEAST_WIDTH = 2.0
-MOST_VALUE = 300
-UNITS_ASKED = {"requiredCapacity": "vCPU", "requiredMemoryMiB": "MiB", "requiredGpuCapacity": "GPU"}
-STATUS_FACTS = {"phase": "Phase", "address": "Address", "zone": "Zone", "instanceType": "Machine", "pid": "Process"}
-SHOWN_IN_FULL = ("Conditions", "Events", "Effects under way", "Room", "Exits", "Last output")
-"""Sections of `why` that the page replaces by longer ones of its own."""
+MAX_EVENTS = 50
+MAX_EFFECTS = 20
+MAX_CHILDREN = 100
+MAX_CHANGES = 5
+MAX_VALUE_LENGTH = 300
+REPLACED_SECTIONS = frozenset({"conditions", "events", "effects", "children", "capacity", "exits", "output"})
+"""The ids of the report's sections for which the page has a longer or graphical version."""
 Stored = Resource[Any, Any]
 
 
@@ -64,8 +58,9 @@ class Cell(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    """A section of `why`: a table, or the output of a job."""
+    """A section of the report: either `rows` or the `printed` output of a program."""
 
+    id: str
     title: str
     rows: tuple[tuple[Cell, ...], ...]
     printed: str
@@ -93,19 +88,6 @@ class Fact(NamedTuple):
     title: str
     text: str
     href: str = ""
-
-
-class Attempt(NamedTuple):
-    """One instance of a job: where it ran, for how long, how it ended, and when, as a part of the time shown."""
-
-    number: int
-    href: str
-    node: str
-    started: float
-    took: str
-    ended: str
-    look: str
-    bar: Part
 
 
 class Change(NamedTuple):
@@ -149,141 +131,89 @@ class Detail(NamedTuple):
     funnel: tuple[Stage, ...]
     devices: tuple[NodeDevice, ...]
     trends: tuple[Trend, ...]
+    has_log: bool
 
 
 def detail(
     tx: Tx, lines: Lines, resource: Stored, explanation: Explanation | None, named: Sequence[Named] = ()
 ) -> Detail:
-    document, project, pause = show(tx, resource), resource.project, pause_notice(tx)
-    name = shown(resource.ref.kind, resource.key)
-    tiers = fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
-    reasons = build_report(tx, resource, Sources(explanation, list_pool=lambda pool: _list_pool(lines, pool)))
+    report = build_report(
+        tx, resource, Sources(explanation, list_pool=partial(_list_pool, lines), announces_pause=True)
+    )
     if lines.limited_to is not None:
-        reasons = for_limited_caller(reasons)
-    owned = sorted(resources.children(tx, resource.uid), key=lambda child: (child.ref.kind, child.name))
-    projects = _projects_of_jobs(lines, resource)
-    elsewhere = (*SHOWN_IN_FULL, "Jobs") if owned else SHOWN_IN_FULL
+        report = for_limited_caller(report)
+    presenter, document = present(resource, tx.now), show(tx, resource)
+    children = resources.children(tx, resource.uid)
+    line, *owned = entries(tx, (resource, *children[:MAX_CHILDREN]))
+    ready = conditions.find(resource.status.conditions, "Ready")
+    restarts = resource.status.restarts if isinstance(resource, Job) else None
     return Detail(
-        name,
-        resource.ref.kind,
-        stored_kind(resource.ref.kind).plural,
-        scoped(f"rmctl why {shlex.quote(name)}", project),
-        reasons.sentence.removesuffix(pause).rstrip() if pause else reasons.sentence,
-        _ready_since(document),
-        entry(document, tx.now, tiers),
-        _owner(tx, resource),
-        _facts(document, named),
-        _output(tx, resource),
-        _attempts(tx, resource),
-        _changes(tx, resource),
-        tuple(entry(to_wire(child), tx.now) for child in owned[:MOST_OWNED]),
-        max(0, len(owned) - MOST_OWNED),
-        tuple(
-            _evidence(section, project, projects)
-            for section in reasons.sections
-            if not section.title.startswith(elsewhere)
-        ),
-        reasons.steps,
-        _conditions(document, tx.now),
-        tuple(filter(None, rooms(tx, [document]))) if resource.ref.kind == "node" else (),
-        _restarts(document, tx.now),
-        _effects(tx, resource.uid),
-        events_of(tx, events.list_for(tx, uid=resource.uid, limit=EVENTS, without=CHRONICLE)),
-        document,
-        funnel(explanation),
-        list_devices(tx, resource.name) if resource.ref.kind == "node" else (),
-        _trends(tx, resource.name) if isinstance(resource, Pool) else (),
+        name=presenter.title,
+        of=resource.ref.kind,
+        plural=stored_kind(resource.ref.kind).plural,
+        command=scoped(presenter.command("why"), resource.project),
+        sentence=report.sentence,
+        since=ready.last_transition_time if ready is not None and ready.reason == line.reason else 0.0,
+        line=line,
+        owner=_owner(tx, resource),
+        facts=_facts(resource, report, [Fact(column.title, column.read(resource)) for column in named]),
+        output=last_output(tx, resource.uid),
+        attempts=list_attempts(tx, resource.uid, line.href),
+        changes=_changes(tx, resource),
+        owned=tuple(owned),
+        more_owned=len(children) - len(owned),
+        sections=tuple(_evidence(section) for section in report.sections if section.id not in REPLACED_SECTIONS),
+        steps=report.steps,
+        conditions=_conditions(resource, tx.now),
+        rooms=rooms(tx, [resource]),
+        restarts=None if restarts is None else hour(restarts.at, tx.now, restarts.ceiling or 0),
+        effects=_effects(tx, resource.uid),
+        events=events_of(tx, events.list_for(tx, uid=resource.uid, limit=MAX_EVENTS, without=CHRONICLE)),
+        document=document,
+        funnel=funnel(explanation),
+        devices=list_devices(tx, resource.name) if isinstance(resource, Node) else (),
+        trends=_trends(tx, resource.name) if isinstance(resource, Pool) else (),
+        has_log=presenter.runs_instances,
     )
 
 
 def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
-    """From the index, since `why` would read every node and job. Nodes that are not ready come first."""
+    """From the index, since the presenter would read every node and job. Nodes that are not ready come first."""
 
-    def rows(found: Iterable[Line]) -> tuple[tuple[str, ...], ...]:
-        inside = (line for line in found if line.pool == pool)
-        ordered = sorted(inside, key=lambda line: (line.ready == "True", line.project, line.stored_name))
-        return tuple((f"{line.kind}/{line.name}", line.ready, line.reason, shortened(line.message)) for line in ordered)
+    def rows(candidates: Iterable[Line]) -> list[Row]:
+        members = (line for line in candidates if line.pool == pool)
+        return [
+            (Link(Ref(line.kind, line.stored_name, line.project)), line.ready, line.reason, shortened(line.message))
+            for line in sorted(members, key=lambda line: (line.ready == "True", line.project, line.stored_name))
+        ]
 
-    pending = rows(job for job in lines.unsettled.values() if job.kind == "job" and job.pending)
-    return rows(lines.of("node")), pending
-
-
-def _trends(tx: Tx, pool: str) -> tuple[Trend, ...]:
-    return tuple(trend for period in (DAY, MONTH) for trend in read_trends(tx, period, pool).values())
+    return rows(lines.of("node")), rows(job for job in lines.unsettled.values() if job.kind == "job" and job.pending)
 
 
-def _ready_since(document: Document) -> float:
-    """0 if it is not known for the present spec."""
-    found = condition(document, "Ready")
-    return (moment(found.get("lastTransitionTime")) or 0.0) if ready(document).reason == found.get("reason") else 0.0
+def _owner(tx: Tx, resource: Stored) -> tuple[str, str]:
+    """Name and address; both empty without an owner."""
+    owner = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
+    return ("", "") if owner is None else (shown(owner.ref.kind, owner.key), address(*owner.ref))
 
 
-def _facts(document: Document, named: Sequence[Named]) -> tuple[Fact, ...]:
-    """What people look up most: where it is, what it asks for, and how it is labelled."""
-    spec, status, metadata = document.get("spec") or {}, document.get("status") or {}, document["metadata"]
-    pool = pool_of(document["kind"], spec)
-    found = [
-        Fact(kind.capitalize(), str(name), address(kind, str(name)))
-        for kind, name in (("node", status.get("node") or spec.get("node")), ("pool", pool))
-        if name and kind != document["kind"]
-    ]
-    found += [Fact(column.title, column.read(document)) for column in named]
-    asked = spec.get("requirements")
-    if isinstance(asked, dict):
-        wanted = ((UNITS_ASKED[name], asked[name]) for name in UNITS_ASKED if asked.get(name))
-        found.append(Fact("Asks for", ", ".join(f"{amount} {unit}" for unit, amount in wanted)))
-    found += [Fact(title, str(status[name])) for name, title in STATUS_FACTS.items() if status.get(name)]
-    found.append(Fact("Project", str(metadata.get("namespace") or "")))
-    labels = sorted((metadata.get("labels") or {}).items())
-    found.append(Fact("Labels", ", ".join(f"{key}={value}" for key, value in labels)))
-    found.append(Fact("Generation", str(metadata["generation"])))
-    return tuple(fact for fact in found if fact.text)
-
-
-def _output(tx: Tx, resource: Stored) -> str:
-    tail = select_tail(nodes.list_log_tails(tx, resource.uid), previous=False) if resource.ref.kind == "job" else None
-    return "" if tail is None else "\n".join(Cleaner().clean(tail.text, last=True).splitlines()[-LAST_LINES:])
-
-
-def _attempts(tx: Tx, resource: Stored) -> tuple[Attempt, ...]:
-    """The newest first."""
-    known = nodes.list_instances(tx, uid=resource.uid) if resource.ref.kind == "job" else ()
-    begun = [(_started(one), one) for one in known if one.state != "prepared"]
-    if not begun:
-        return ()
-    first = min(start for start, _ in begun)
-    whole = max(tx.now - first, 1.0)
-    page, mark, query = log_address(address("job", resource.name, resource.project)).partition("?")
-    found: list[Attempt] = []
-    for start, one in sorted(begun, key=lambda pair: pair[0], reverse=True):
-        end = tx.now if one.alive else max(one.at, start)
-        width = max((end - start) / whole * WIDTH, LEAST_WIDTH)
-        drawn = Part("claimed", round(min((start - first) / whole * WIDTH, WIDTH - width), 1), round(width, 1))
-        failed = not one.alive and (one.code != 0 or one.signal is not None)
-        ended = one.state if one.alive else exit_cells(one)[-1]
-        # A restart counts from 1 again, and a number leads to the log of the newest attempt that has it.
-        reused = any(newer.number == one.attempt for newer in found)
-        href = "" if reused else f"{page}?attempt={one.attempt}{'&' if mark else ''}{query}"
-        look = "bad" if failed else "good"
-        found.append(Attempt(one.attempt, href, one.node, start, format_duration(end - start), ended, look, drawn))
-    return tuple(found)
-
-
-def _started(instance: Instance) -> float:
-    """Those that could not be started have no time of their own."""
-    return instance.at - instance.ran_seconds if instance.started_at is None else instance.started_at
+def _facts(resource: Stored, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:
+    reported = (*report.facts, *report.more_facts)
+    facts = (
+        *columns,
+        *(Fact(fact.label, fact.text, address(*fact.ref) if fact.ref else "") for fact in reported),
+        Fact("Project", resource.project),
+        Fact("Labels", ", ".join(f"{key}={value}" for key, value in sorted(resource.labels.items()))),
+    )
+    return tuple(fact for fact in facts if fact.text)
 
 
 def _changes(tx: Tx, resource: Stored) -> tuple[Change, ...]:
-    """What people have changed. The jobs of a bundle have no history of their own."""
-    known = generations.of(tx, resource.uid)[: CHANGES + 1]
-    found = []
-    for generation, older in pairwise(known):
-        fields = tuple(
-            (one.field, _value(one.old), _value(one.new)) for one in differences(older.document, generation.document)
-        )
-        found.append(Change(generation.number, generation.written_by, generation.at or 0.0, fields, generation.problem))
-    return tuple(found)
+    """The latest edits of the spec. The jobs of a bundle have no history of their own."""
+    changes = []
+    for new, old in pairwise(generations.of(tx, resource.uid)[: MAX_CHANGES + 1]):
+        fields = tuple((d.field, _value(d.old), _value(d.new)) for d in differences(old.document, new.document))
+        changes.append(Change(new.number, new.written_by, new.at or 0.0, fields, new.problem))
+    return tuple(changes)
 
 
 def _value(value: object) -> str:
@@ -291,75 +221,37 @@ def _value(value: object) -> str:
     if value is None:
         return ""
     text = value if isinstance(value, str) else canonical(value)
-    return text if len(text) <= MOST_VALUE else f"{text[:MOST_VALUE]}…"
+    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}…"
 
 
-def _projects_of_jobs(lines: Lines, resource: Stored) -> Mapping[str, set[str]]:
-    """`why` names the jobs of a node, drain or pool without their projects, which their links need."""
-    found: dict[str, set[str]] = {}
-    name, is_pool = resource.name, isinstance(resource, Pool)
-    for job in () if resource.project else lines.of("job"):
-        if (job.pending and job.pool == name) if is_pool else job.node == name:
-            found.setdefault(f"job/{job.name}", set()).add(job.project)
-    return found
-
-
-def _evidence(section: Section, project: str, projects: Mapping[str, set[str]]) -> Evidence:
+def _evidence(section: Section) -> Evidence:
     if section.is_output:
-        return Evidence(section.title, (), "\n".join(map(str, section.rows)))
+        return Evidence(section.id, section.title, (), "\n".join(map(str, section.rows)))
     rows = ((row,) if isinstance(row, str) else row for row in section.rows)
-    return Evidence(
-        section.title, tuple(tuple(_cell(text, projects.get(text, {project})) for text in row) for row in rows), ""
-    )
+    return Evidence(section.id, section.title, tuple(tuple(map(_cell, row)) for row in rows), "")
 
 
-def _cell(text: str, projects: set[str]) -> Cell:
-    """A name that several projects have leads to the list of them."""
-    word, slash, name = text.partition("/")
-    kind = BY_NAME.get(word)
-    key = job_key(name) if word == "job" else None
-    if kind is None or not slash or (key is None and label_problem(name)):
-        return Cell(text, "")
-    if len(projects) > 1:
-        return Cell(text, f"{HOME}/{kind.plural}?q={name}")
-    return Cell(text, address(word, key.wire if key else name, min(projects) if kind.namespaced else ""))
+def _cell(text: str) -> Cell:
+    return Cell(str(text), address(*text.ref) if isinstance(text, Link) else "")
 
 
-def _owner(tx: Tx, resource: Stored) -> tuple[str, str]:
-    """Name and address; both empty without an owner."""
-    found = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
-    if found is None:
-        return "", ""
-    return shown(found.ref.kind, found.key), address(found.ref.kind, found.name, found.project)
-
-
-def _conditions(document: Document, now: float) -> tuple[Condition, ...]:
-    found: Sequence[Document] = (document.get("status") or {}).get("conditions") or ()
+def _conditions(resource: Stored, now: float) -> tuple[Condition, ...]:
     return tuple(
-        Condition(row["type"], row["status"], row.get("reason", ""), _since(row, now), row.get("message", ""))
-        for row in found
+        Condition(c.type, c.status, c.reason, format_age(now - c.last_transition_time), c.message)
+        for c in resource.status.conditions
     )
-
-
-def _restarts(document: Document, now: float) -> Hour | None:
-    restarts = (document.get("status") or {}).get("restarts")
-    if document["kind"] != "job" or not isinstance(restarts, dict):
-        return None
-    at = [found for text in restarts.get("at") or () if (found := moment(text)) is not None]
-    return hour(at, now, int(restarts.get("ceiling") or 0))
-
-
-def _since(condition: Document, now: float) -> str:
-    at = moment(condition.get("lastTransitionTime"))
-    return "-" if at is None else format_age(now - at)
 
 
 def _effects(tx: Tx, uid: str) -> tuple[Effect, ...]:
     """Newest first."""
-    found = []
-    for record in effects.list_of(tx, uid)[::-1][:EFFECTS]:
+    rows = []
+    for record in effects.list_of(tx, uid)[::-1][:MAX_EFFECTS]:
         end, start = record.completed_at, record.started_at
         took = format_duration(round(end - start, 3)) if end is not None and start is not None else "-"
         error = str(effect_document(record).get("error", ""))
-        found.append(Effect(record.kind, record.state, record.key, record.target or "-", record.attempts, took, error))
-    return tuple(found)
+        rows.append(Effect(record.kind, record.state, record.key, record.target or "-", record.attempts, took, error))
+    return tuple(rows)
+
+
+def _trends(tx: Tx, pool: str) -> tuple[Trend, ...]:
+    return tuple(trend for period in (DAY, MONTH) for trend in read_trends(tx, period, pool).values())

@@ -10,9 +10,10 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.parts.devices import Model, count_models
 from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import address, format_vcpu
+from rmctl.api.http.presenters.base import Tiers
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import read_tiers
-from rmctl.api.http.summary import Tiers, counted
+from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.store.capacity import fleet_rooms, ledger
 from rmctl.store.capacity.fleet_rooms import DeviceCount, Room, Rooms
@@ -111,7 +112,7 @@ def fleet(tx: Tx, lines: Lines, shown: str, pool: str = "") -> Fleet:
     return Fleet(
         _sentence(nodes),
         shown,
-        tuple(_with_blocks(tx, row) for row in read_rows(tx, odd[:MOST_ODD], tiers)),
+        tuple(_with_blocks(tx, row) for row in read_rows(tx, odd[:MOST_ODD])),
         max(0, len(odd) - MOST_ODD),
         tuple(_pools([pool] if pool else pools, nodes, tiers, view)),
         pool,
@@ -196,9 +197,9 @@ def _square(node: Line, view: View) -> Square:
     room, look = view.room(node), node.look(view.now)
     unit = 1000 if view.shown == "vcpu" else 1024 if view.shown == "memory" else 1
     name = {"vcpu": "vCPU", "memory": "GiB", "devices": "devices"}[view.shown]
-    title = f"{node.name}: {room.claimed / unit:g} of {room.capacity / unit:g} {name} claimed"
+    claimed = f"{room.claimed / unit:g} of {room.capacity / unit:g} {name} claimed"
     fill = _fill(room)
     href = address("node", node.stored_name)
     if not view.is_odd(node):
-        return Square(title, fill, "", "", href)
-    return Square(f"{node.name}: {node.reason}, {title.partition(': ')[2]}", fill, SIGNS[look], look, href)
+        return Square(f"{node.name}: {claimed}", fill, "", "", href)
+    return Square(f"{node.name}: {node.reason}, {claimed}", fill, SIGNS[look], look, href)

@@ -12,11 +12,11 @@ from urllib.parse import urlencode
 from rmctl.api.http import queries
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages import search
-from rmctl.api.http.pages.parts.entries import Named, Row, read_rows
+from rmctl.api.http.pages.parts.columns import Named
+from rmctl.api.http.pages.parts.entries import Row, read_rows
 from rmctl.api.http.pages.render import HOME
+from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import bad_request
-from rmctl.api.http.resources.endpoints import read_tiers
-from rmctl.api.http.summary import NO_TIERS
 from rmctl.controllers.fleet.status_index import IN_ORDER, Line, Lines
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import label_problem
@@ -76,6 +76,7 @@ class Listed(NamedTuple):
     start: int
     first: str
     next: str
+    runs_instances: bool
 
 
 class Wanted(NamedTuple):
@@ -126,7 +127,6 @@ def listed(tx: Tx, lines: Lines, kind: Kind, asked: Wanted, named: Sequence[Name
     start = _start(chosen, place, asked.after, reverse=asked.sort.startswith("-"))
     page = chosen[start : start + asked.rows]
     more = start + len(page) < len(chosen)
-    tiers = read_tiers(tx) if kind.name == "node" else NO_TIERS
     return Listed(
         kind.name,
         kind.plural,
@@ -139,11 +139,12 @@ def listed(tx: Tx, lines: Lines, kind: Kind, asked: Wanted, named: Sequence[Name
         _chips(kind, everything, found, asked, now),
         _columns(kind, asked),
         tuple(column.title for column in named),
-        read_rows(tx, page, tiers, named),
+        read_rows(tx, page, named),
         len(chosen),
         start,
         asked.address(kind) if start else "",
         asked.address(kind, after=_token(place(page[-1]))) if more else "",
+        presenter_class(kind.name).runs_instances,
     )
 
 
@@ -214,7 +215,7 @@ def _chips(
 
 def _columns(kind: Kind, asked: Wanted) -> tuple[Column, ...]:
     titles = {"name": kind.name.replace("-", " ").capitalize(), "state": "State", "since": "For", "where": "Where"}
-    if kind.name == "job":
+    if presenter_class(kind.name).runs_instances:
         titles |= {"where": "Node", "restarts": "Restarts"}
     return tuple(_column(kind, asked, name, title) for name, title in titles.items())
 

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
-from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
+from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entries, events_of, read_resources, rooms
 from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.server_pause import RESUME, pause_notice
-from rmctl.api.http.summary import counted, fixed_tiers
+from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.kind import Kind
 from rmctl.resources.records import progress
@@ -214,15 +214,13 @@ def resources(tx: Tx, lines: Lines, project: str, *, problems: bool, everything:
         listed += sorted(chosen, key=lambda line: line.stored_name)
     if problems:
         listed = [line for line in listed if progress.is_problem(line.kind, line.ready, line.reason)]
-    found = read_documents(tx, listed[:MOST_LINES])
-    tiers = fixed_tiers(document for line, document in found if line.kind == "pool")
-    nodes = [document for line, document in found if line.kind == "node"][:MOST_NODES]
+    stored = [resource for _, resource in read_resources(tx, listed[:MOST_LINES])]
     return Resources(
         project,
         lines.projects,
-        tuple(entry(document, tx.now, tiers) for _, document in found),
+        entries(tx, stored),
         max(0, len(listed) - MOST_LINES),
-        tuple(filter(None, rooms(tx, nodes))),
+        rooms(tx, stored)[:MOST_NODES],
     )
 
 

@@ -23,12 +23,12 @@ from rmctl.api.http.pages.frame import read_frame
 from rmctl.api.http.pages.freshness import Known, stamp
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import OPENED, kinds, overview, resources
-from rmctl.api.http.pages.parts.columns import find_columns
-from rmctl.api.http.pages.parts.entries import Named
+from rmctl.api.http.pages.parts.columns import Named, find_columns
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.run_actions import RUN_ACTIONS, SERVER_ACTIONS, read_run, read_server
 from rmctl.api.http.pages.runs import RunDetail, run_detail, runs
 from rmctl.api.http.pages.search import BadSearch
+from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
 from rmctl.api.http.resources.records import get_run
@@ -144,8 +144,9 @@ class Pages:
             return detail(tx, lines, resource, self._services.explain(tx, resource))
 
         def output(tx: Tx) -> Hashable:
-            tails = nodes.list_log_tails(tx, stored.get(tx, ref).uid) if kind.name == "job" else ()
-            return tuple(tail.text for tail in tails)
+            if not presenter_class(kind.name).runs_instances:
+                return ()
+            return tuple(tail.text for tail in nodes.list_log_tails(tx, stored.get(tx, ref).uid))
 
         return await self._show(request, "detail", place_of(kind), read, output)
 

@@ -3,16 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
-from rmctl.api.http.pages.parts.entries import Named
+from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kind import Kind, Shape, Undefined
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
+from rmctl.resources.resource import Resource
+from rmctl.resources.wire import status_document
 
 MOST_COLUMNS = 5
 KEY = "column"
 """In the schema of a field: `Field(json_schema_extra={"column": "Replicas"})`."""
+
+
+class Named(NamedTuple):
+    """A field of the spec or the status, as `part` says, that lists show as a column."""
+
+    title: str
+    part: str
+    field: str
+
+    def read(self, resource: Resource[Any, Any]) -> str:
+        """Empty if the field is absent."""
+        value = (resource.document if self.part == "spec" else status_document(resource.status)).get(self.field)
+        return "" if value is None else value if isinstance(value, str) else canonical(value)
 
 
 def find_columns(shape: Callable[[Ref], Shape] | None, kind: Kind, project: str) -> tuple[Named, ...]:
@@ -31,4 +46,4 @@ def _named(part: str, schema: Any) -> Iterator[Named]:
     for name, field in fields.items() if isinstance(fields, dict) else ():
         title = field.get(KEY) if isinstance(field, dict) else None
         if isinstance(title, str) and title:
-            yield Named(title, (part, name))
+            yield Named(title, part, name)

@@ -1,35 +1,41 @@
-"""The parts that pages share: a line for each resource, the room of nodes, and the latest events."""
+"""The parts that pages share: a presenter's row for each resource, the capacity of nodes, and the latest events."""
 
 from __future__ import annotations
 
-import json
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rmctl.api.http.pages.parts.charts import Bar, Claimed, bar
+from rmctl.api.http.pages.parts.columns import Named
 from rmctl.api.http.pages.render import address
-from rmctl.api.http.presentation import add_agent_facts
+from rmctl.api.http.presenters.base import NO_TIERS, Tiers
+from rmctl.api.http.presenters.registry import present
+from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.resources.records import event_document
-from rmctl.api.http.summary import NO_TIERS, Tiers, moment, summarize
 from rmctl.controllers.fleet.status_index import Line, line_of
-from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.durations import format_age
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import shown
 from rmctl.resources.records import progress
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.messages import shortened
-from rmctl.store import listing, nodes, resources
+from rmctl.resources.resource import Resource
+from rmctl.store import listing, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
 from rmctl.store.events import EventRecord
+from rmctl.store.resource_rows import resource_of
 
-MOST_JOBS = 8
-"""Shown in the line of a node."""
+MAX_JOBS_PER_NODE = 8
 UNITS = {"memory": " MiB"}
+Stored = Resource[Any, Any]
 
 
 class Entry(NamedTuple):
-    """One line of `rmctl get resources`, and the address of the resource's page."""
+    """The row of `rmctl get resources`, with the address of the resource's page and the CSS class of its state."""
 
     name: str
     ready: str
@@ -38,41 +44,17 @@ class Entry(NamedTuple):
     where: str
     detail: str
     href: str
-
-    @property
-    def is_problem(self) -> bool:
-        return progress.is_problem(self.name.partition("/")[0], self.ready, self.reason)
-
-    @property
-    def look(self) -> str:
-        """The style of the Ready condition: work under way is not ready, and no problem."""
-        if self.ready == "True":
-            return "good"
-        return ("unsure" if self.ready == "Unknown" else "bad") if self.is_problem else "idle"
+    look: str
 
 
 class Row(NamedTuple):
-    """One line of a list: `entry` has the words of `rmctl get`, `line` what the list is sorted by."""
+    """One line of a list: `entry` is what it shows, `line` what it is sorted by."""
 
     entry: Entry
     line: Line
     look: str
     columns: tuple[str, ...] = ()
-    """The fields that the author of a kind has named."""
-
-
-class Named(NamedTuple):
-    """A field of a resource that is a column of its lists; `path` leads to it, from `spec` or `status`."""
-
-    title: str
-    path: tuple[str, ...]
-
-    def read(self, document: Document) -> str:
-        """Empty if the field is absent."""
-        value: Any = document
-        for step in self.path:
-            value = value.get(step) if isinstance(value, dict) else None
-        return "" if value is None else value if isinstance(value, str) else canonical(value)
+    """The values of a custom kind's own columns."""
 
 
 class Held(NamedTuple):
@@ -107,67 +89,68 @@ class Event(NamedTuple):
     at: float
 
 
-def entry(document: Document, now: float, tiers: Tiers = NO_TIERS) -> Entry:
-    summary = summarize(document, now=now, tiers=tiers)
-    metadata = document["metadata"]
-    created = moment(metadata.get("creationTimestamp"))
-    age = format_age(now - created) if created is not None else "-"
-    name = shown(document["kind"], metadata.get("key") or metadata["name"])
-    href = address(document["kind"], metadata["name"], metadata.get("namespace", ""))
-    return Entry(name, summary.ready, summary.reason, age, summary.where, summary.detail, href)
+def read_resources(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, Stored]]:
+    """In order, without those that are gone or corrupt. Lines are read again, as the index may be ahead of `tx`."""
+    uids, stored = [line.uid for line in lines], {}
+    for row in listing.rows_of(tx, uids):
+        with suppress(Corrupt):
+            resource = resource_of(row)
+            stored[row.uid] = line_of(row), resource
+    return [stored[uid] for uid in uids if uid in stored]
 
 
-def read_documents(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, Document]]:
-    """The resources of these lines in wire form and in this order, without those that are gone."""
-    wanted = list(lines)
-    rows = {row.uid: row for row in listing.rows_of(tx, [line.uid for line in wanted])}
-    return [(line_of(rows[line.uid]), _document(tx, rows[line.uid])) for line in wanted if line.uid in rows]
-
-
-def _document(tx: Tx, row: Any) -> Document:
-    return add_agent_facts(json.loads(listing.text_of(row)), nodes.facts(tx, row.name) if row.kind == "node" else None)
-
-
-def read_rows(tx: Tx, lines: Iterable[Line], tiers: Tiers = NO_TIERS, named: Sequence[Named] = ()) -> tuple[Row, ...]:
+def read_rows(tx: Tx, lines: Iterable[Line], named: Sequence[Named] = ()) -> tuple[Row, ...]:
+    stored = read_resources(tx, lines)
     return tuple(
-        Row(entry(document, tx.now, tiers), line, line.look(tx.now), tuple(one.read(document) for one in named))
-        for line, document in read_documents(tx, lines)
+        Row(entry, line, line.look(tx.now), tuple(column.read(resource) for column in named))
+        for (line, resource), entry in zip(stored, entries(tx, [resource for _, resource in stored]), strict=True)
     )
 
 
-def rooms(tx: Tx, shown_nodes: Sequence[Document]) -> list[Room | None]:
-    """As `room`, with the jobs on each node."""
-    only = str(shown_nodes[0]["metadata"]["name"]) if len(shown_nodes) == 1 else None
-    held: dict[str, list[Allocation]] = {}
-    for allocation in ledger.list_allocations(tx, node=only) if shown_nodes else ():
-        held.setdefault(allocation.node, []).append(allocation)
-    return [room(node, held.get(str(node["metadata"]["name"]), ())) for node in shown_nodes]
+def entries(tx: Tx, stored: Sequence[Stored]) -> tuple[Entry, ...]:
+    tiers = read_tiers(tx) if any(isinstance(resource, Node) for resource in stored) else NO_TIERS
+    return tuple(_entry(resource, tx.now, tiers) for resource in stored)
 
 
-def room(node: Document, held: Sequence[Allocation] = ()) -> Room | None:
-    """None for a node that has not reported its capacity."""
-    capacity = (node.get("status") or {}).get("capacity") or {}
-    if "vcpu" not in capacity:
-        return None
-    name = node["metadata"]["name"]
-    total, cap, claimed = (float(capacity["vcpu"].get(key, 0)) for key in ("total", "cap", "reserved"))
-    others = [
-        f"{amount.get('reserved', 0):g} of {amount.get('cap', 0):g}{UNITS.get(resource, '')} {resource}"
-        for resource, amount in sorted(capacity.items())
-        if resource != "vcpu"
-    ]
+def _entry(resource: Stored, now: float, tiers: Tiers) -> Entry:
+    presenter = present(resource, now)
+    ready, reason, where, detail = presenter.summary(tiers)
+    if progress.is_problem(resource.ref.kind, ready, reason):
+        look = "unsure" if ready == "Unknown" else "bad"
+    else:
+        look = "good" if ready == "True" else "idle"
+    age = format_age(now - int(resource.created_at))
+    return Entry(presenter.title, ready, reason, age, where, detail, address(*resource.ref), look)
+
+
+def rooms(tx: Tx, stored: Iterable[Stored]) -> tuple[Room, ...]:
+    """For the nodes among these resources that have reported their capacity."""
+    nodes = [node for node in stored if isinstance(node, Node) and "vcpu" in node.status.capacity]
+    held = defaultdict(list)
+    for allocation in ledger.list_allocations(tx, node=nodes[0].name if len(nodes) == 1 else None) if nodes else ():
+        held[allocation.node].append(allocation)
+    return tuple(_room(node, held[node.name]) for node in nodes)
+
+
+def _room(node: Node, held: Sequence[Allocation]) -> Room:
+    vcpu = node.status.capacity["vcpu"]
+    others = ", ".join(
+        f"{amount.reserved:g} of {amount.cap:g}{UNITS.get(name, '')} {name}"
+        for name, amount in sorted(node.status.capacity.items())
+        if name != "vcpu"
+    )
     jobs = [_held(claim) for claim in sorted(held, key=lambda claim: (claim.owner.project, claim.owner.name))]
     claims = [Claimed(float(job.vcpu), f"{job.job}: {job.vcpu} vcpu") for job in jobs]
-    drawn = bar(total, cap, claimed, f"{name}: {claimed:g} of {cap:g} vcpu claimed", claims)
-    free = f"{max(0.0, cap - claimed):g}"
-    numbers = (f"{claimed:g}", free, f"{cap:g}", ", ".join(others), address("node", name))
-    return Room(name, drawn, *numbers, tuple(jobs[:MOST_JOBS]), max(0, len(jobs) - MOST_JOBS))
+    claimed, free, cap = (f"{amount:g}" for amount in (vcpu.reserved, max(0.0, vcpu.cap - vcpu.reserved), vcpu.cap))
+    drawn = bar(vcpu.total, vcpu.cap, vcpu.reserved, f"{node.name}: {claimed} of {cap} vcpu claimed", claims)
+    listed = tuple(jobs[:MAX_JOBS_PER_NODE])
+    return Room(node.name, drawn, claimed, free, cap, others, address(*node.ref), listed, len(jobs) - len(listed))
 
 
 def _held(allocation: Allocation) -> Held:
     owner = allocation.owner
     name = shown(owner.kind, owner.name).partition("/")[2]
-    return Held(name, f"{allocation.capacity_milli / 1000:g}", address(owner.kind, owner.name, owner.project))
+    return Held(name, f"{allocation.capacity_milli / 1000:g}", address(*owner))
 
 
 def events_of(tx: Tx, records: Sequence[EventRecord]) -> tuple[Event, ...]:

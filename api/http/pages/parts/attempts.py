@@ -1,0 +1,62 @@
+"""The instances of a job on its page: a timeline of its attempts, and its last output."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rmctl.api.http.pages.parts.charts import WIDTH, Part
+from rmctl.api.http.pages.parts.output import Cleaner
+from rmctl.api.http.pages.render import log_address
+from rmctl.api.http.presenters.job import exit_cells
+from rmctl.resources.durations import format_duration
+from rmctl.resources.records.agent_report import Instance
+from rmctl.store import nodes
+from rmctl.store.db.transaction import Tx
+
+OUTPUT_LINES = 12
+MIN_BAR_WIDTH = 2.0
+
+
+class Attempt(NamedTuple):
+    """One instance. `bar` is its share of the time since the first one started."""
+
+    number: int
+    href: str
+    node: str
+    started: float
+    took: str
+    ended: str
+    look: str
+    bar: Part
+
+
+def list_attempts(tx: Tx, uid: str, page: str) -> tuple[Attempt, ...]:
+    """Newest first. `page` is the address of the job's page."""
+    started = (instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared")
+    instances = sorted(started, key=_started_at, reverse=True)
+    first = min(map(_started_at, instances), default=tx.now)
+    scale = WIDTH / max(tx.now - first, 1.0)
+    log, mark, query = log_address(page).partition("?")
+    attempts: list[Attempt] = []
+    for instance in instances:
+        start, number = _started_at(instance), instance.attempt
+        seconds = (tx.now if instance.alive else max(instance.at, start)) - start
+        width = max(seconds * scale, MIN_BAR_WIDTH)
+        bar = Part("claimed", round(min((start - first) * scale, WIDTH - width), 1), round(width, 1))
+        look = "bad" if not instance.alive and (instance.code != 0 or instance.signal is not None) else "good"
+        ended = instance.state if instance.alive else exit_cells(instance)[-1]
+        # A restart counts from 1 again, and a number leads to the log of the newest attempt that has it.
+        is_reused = any(newer.number == number for newer in attempts)
+        href = "" if is_reused else f"{log}?attempt={number}{'&' if mark else ''}{query}"
+        attempts.append(Attempt(number, href, instance.node, start, format_duration(seconds), ended, look, bar))
+    return tuple(attempts)
+
+
+def _started_at(instance: Instance) -> float:
+    """An instance that failed to start has no start time."""
+    return instance.at - instance.ran_seconds if instance.started_at is None else instance.started_at
+
+
+def last_output(tx: Tx, uid: str) -> str:
+    tails = nodes.list_log_tails(tx, uid)
+    return "\n".join(Cleaner().clean(tails[0].text, last=True).splitlines()[-OUTPUT_LINES:]) if tails else ""
