@@ -58,7 +58,7 @@ def restart(fleet: ElasticFleet, name: str, **fields: Any) -> None:
 
 
 def section(fleet: ElasticFleet, name: str, title: str) -> tuple[Any, ...]:
-    return next((rows for heading, rows in fleet.why(name).sections if heading == title), ())
+    return next((section.rows for section in fleet.why(name).sections if section.title == title), ())
 
 
 def zones(fleet: ElasticFleet) -> list[str | None]:

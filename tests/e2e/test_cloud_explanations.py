@@ -12,10 +12,7 @@ import pytest
 from rmctl.api.http.pages.detail import detail
 from rmctl.api.http.pages.index import Index
 from rmctl.api.http.summary import summarize
-from rmctl.cli.views import moves
-from rmctl.cli.views.details import details
 from rmctl.cli.views.prices import purchase_lines
-from rmctl.cli.views.wire import World
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.kinds.pool import TierStatus
@@ -56,7 +53,7 @@ def start(fleet: ElasticFleet, **tier: Any) -> str:
 
 
 def sections(fleet: ElasticFleet, name: str) -> dict[str, Any]:
-    return dict(fleet.why(name).sections)
+    return {section.title: section.rows for section in fleet.why(name).sections}
 
 
 def test_a_refused_termination_is_quoted_and_uncordon_is_never_suggested(fleet: ElasticFleet) -> None:
@@ -74,7 +71,7 @@ def test_a_refused_termination_is_quoted_and_uncordon_is_never_suggested(fleet: 
     assert "termination protection" in sections(fleet, node)["To stop paying for it"][0]
     assert "termination requested: drained: no jobs" in str(sections(fleet, node)["Events (newest first)"])
     assert (reasons.steps, fleet.why(drain).steps) == ((f"rmctl get {node} -w",), (f"rmctl why {node}",))
-    assert moves.next_step(to_wire(fleet.get(node))) == f"rmctl why {node}"
+    assert reasons.steps_after_describe == reasons.steps
     assert "uncordon" not in str(fleet.get(drain).status.conditions)
     fleet.site.termination_errors.clear()
     fleet.wait(lambda: fleet.get(node) is None, 60)
@@ -116,7 +113,7 @@ def test_an_image_that_never_boots_is_not_called_a_refusal(fleet: ElasticFleet) 
     fleet.cloud.standing[0].boots = False
     fleet.advance(25, step=5)
     reasons = fleet.why(JOB)
-    assert "did not connect within 20s" in dict(reasons.sections)[BACKOFFS][0][-1]
+    assert "did not connect within 20s" in sections(fleet, JOB)[BACKOFFS][0][-1]
     assert "m5.large is being avoided until" in str(reasons)
     assert "Refused" not in str(reasons)
 
@@ -140,7 +137,7 @@ def test_describe_groups_the_refusals_of_a_spot_tier(fleet: ElasticFleet) -> Non
     fleet.cloud.full = set(ZONES)
     types = [{**SMALL, "instanceType": f"m{generation}.large"} for generation in range(3, 8)]
     submit(fleet, launchMode="spot", candidateInstanceTypes=types)
-    pairs = details(to_wire(fleet.get(POOL)), World(fleet.clock.time))
+    pairs = [(fact.label, fact.text) for fact in fleet.why(POOL).facts]
     assert ("Tier spot", "aws, elastic, spot, binpack") in pairs
     (avoided,) = (text for label, text in pairs if label == "Avoiding")
     assert avoided.startswith(f"m3.large, m4.large, m5.large and 2 more in {ZONES[0]} until ")

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from rmctl.api.http.presenters.report import Report, Row
 from rmctl.controllers.machine_requests import terminate_effect
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, TIER_TAG
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
@@ -30,6 +31,10 @@ FIRST_TWO, THIRD = slice(2), slice(2, 3)
 NO_CAPACITY = {"aws": "InsufficientInstanceCapacity", "oci": "Out of host capacity."}
 UNAVAILABLE = Reply(503, b'{"code": "ServiceUnavailable", "message": "down"}', {"Content-Type": "application/json"})
 only_oci = pytest.mark.parametrize("stage", ["oci"], indirect=True)
+
+
+def by_title(report: Report) -> dict[str, tuple[Row, ...]]:
+    return {section.title: section.rows for section in report.sections}
 
 
 @pytest.fixture(scope="module")
@@ -63,10 +68,10 @@ def test_why_quotes_the_provider_and_advises_no_join_when_every_tier_is_sold_out
     stage.run(5)
     for ref, step in ((JOB, "rmctl describe pool/local"), (POOL, "rmctl why job/b/primary/web")):
         reasons = stage.why(ref)
-        ((types, zone, _, quote),) = dict(reasons.sections)["Avoided after failed launches"]
+        ((types, zone, _, quote),) = by_title(reasons)["Avoided after failed launches"]
         assert (set(types.split(", ")), zone, reasons.steps) == (set(stage.types[:2]), stage.zones[0], (step,))
         assert NO_CAPACITY[stage.kind] in quote
-        assert "a new" not in str(dict(reasons.sections).get("Planned just now"))
+        assert "a new" not in str(by_title(reasons).get("Planned just now"))
 
 
 def test_refused_credentials_close_the_whole_tier(stage: CascadeStage) -> None:
@@ -186,8 +191,8 @@ def test_why_shows_the_console_of_an_instance_that_never_joins_without_the_token
     token = join_token(made.tags[EFFECT_TAG])
     stage.site.console = "early\n" * 50 + f"+ RM_JOIN_TOKEN={token}\r\n\x1b[0;31mUnit rmctl-agent not found\x1b[0m\r\n"
     stage.run(TIMEOUT + 25, lambda: not stage.nodes(), step=25)
-    lines = dict(stage.why(JOB).sections)[f"Console of {node.name}, whose agent did not connect"]
-    assert lines[-3:] == ("| early", "| + RM_JOIN_TOKEN=[join token]", "| Unit rmctl-agent not found")
+    lines = by_title(stage.why(JOB))[f"Console of {node.name}, whose agent did not connect"]
+    assert lines[-3:] == ("early", "+ RM_JOIN_TOKEN=[join token]", "Unit rmctl-agent not found")
     assert (stage.degraded() or ())[0] == "BootTimeout"
     assert token not in stage.text(JOB) + stage.text(POOL)
     assert "node join" not in stage.text(JOB) + stage.text(POOL)

@@ -57,7 +57,8 @@ def a_moving_job(name: str, migration: str, *names: str, reason: str = "") -> Ob
     move = {
         "migration": migration,
         "strategy": "stopThenStart",
-        "steps": phases(names, 3),
+        "number": 1,
+        "steps": [{key: phase[key] for key in phase.keys() - {"endedAt"}} for phase in phases(names, 3)],
         "sourceNode": "node-a",
         "targetNode": target,
         "reason": reason,
@@ -101,7 +102,7 @@ def moves_under_way() -> dict[str, list[Object]]:
     """node-a is drained and will be taken away. One of its jobs has left, one moves, one waits and one is stuck."""
     no_room = "waits for a place: no node fits (3 nodes): 2 × fits: 1 of 3 vcpu free"
     return {
-        "interruptions": [an_interruption("node-a", ("False", "Draining", "is taken away at 02:41:09Z"))],
+        "interruptions": [an_interruption("node-a", ("False", "Draining", "3 jobs left on node-a"))],
         "drains": [
             a_drain(
                 "node-a",

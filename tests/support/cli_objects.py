@@ -65,7 +65,8 @@ def a_job(name: str, ready: tuple[str, ...], *, spec: Object | None = None, **fi
     key = job_key(name)
     assert key is not None
     requirements = {"requiredCapacity": 0.5, "onRuntimeFailure": "avoidSpare"}
-    asked = {"bundle": key.bundle, "role": key.role, "jobName": key.job, "pool": "local", "requirements": requirements}
+    identity = {"bundle": key.bundle, "role": key.role, "jobName": key.job, "index": 0}
+    asked = {**identity, "pool": "local", "requirements": requirements}
     owner = {"kind": "bundle", "name": key.bundle, "uid": f"uid-{key.bundle}", "controller": True}
     metadata = {"ownerReferences": [owner]}
     return an_object("job", key.wire, ready, spec={**asked, **(spec or {})}, metadata=metadata, **fields)
@@ -137,15 +138,19 @@ def a_crashing_job(name: str = "weather/primary/encode", **fields: Any) -> Objec
 def a_node(name: str, reserved: float, count: int, **fields: Any) -> Object:
     vcpu = {"total": 4, "cap": 4, "reserved": reserved, "free": 4 - reserved}
     spec = {"pool": "local", **fields.pop("spec", {})}
-    given = {"phase": "running", "zone": f"zone-{name[-1]}", "capacity": {"vcpu": vcpu}}
+    jobs = [f"app-{number}/primary/web" for number in range(count)]
+    given = {"phase": "running", "zone": f"zone-{name[-1]}", "capacity": {"vcpu": vcpu}, "jobs": jobs}
     told = f"is connected, {reserved:g} of 4 vcpu claimed, {count} job{'s' * (count != 1)}"
     return an_object("node", name, fields.pop("ready", ("True", "Connected", told)), spec=spec, **{**given, **fields})
+
+
+ONE_JOB = {"jobs": [{"jobName": "report", "command": ["true"]}]}
 
 
 def a_bundle(name: str, ready: tuple[str, str, str], *, copies: int = 1, **status: Any) -> Object:
     policy = {"resiliencePolicy": {"sameNode": "forbid"}} if copies == 2 else {}
     fields = {"age": 36, "state": "live", "replicaCount": copies, **status}
-    return an_object("bundle", name, ready, spec={"pool": "local", **policy}, **fields)
+    return an_object("bundle", name, ready, spec={"pool": "local", **ONE_JOB, **policy}, **fields)
 
 
 def a_pool() -> Object:

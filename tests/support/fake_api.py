@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import socketserver
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from http.server import BaseHTTPRequestHandler
@@ -15,7 +16,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
+from rmctl.api.http.explain.why import build_report, report_document
 from rmctl.api.http.resources import tables
+from rmctl.api.http.summary import presenter_of
+from rmctl.resources.resource import Resource
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.store import Store
+from tests.support.fake_environment import Clocked
 
 ROOT = "/apis/rmctl/v1"
 NAMESPACED = ("jobs", "migrations", "bundles", "templates", "reservations", "schedules", "webhooks", "alerts")
@@ -56,6 +64,7 @@ class FakeApi:
         self.socket = socket
         self.requests: list[Request] = []
         self._answers: dict[str, list[Reply]] = {}
+        self._listed: dict[str, tuple[dict[str, Any], ...]] = {}
         self._lock = threading.Lock()
 
     @property
@@ -68,11 +77,23 @@ class FakeApi:
         self._answers[f"{method} {_whole(path)}"] = list(replies)
 
     def lists(self, plural: str, *items: dict[str, Any], revision: int = 7) -> None:
-        """A list, and a watch on it that ends at once."""
+        """A list, a watch on it that ends at once, and each item with its report."""
+        self._listed[plural] = items
         document = {"kind": "List", "metadata": {"resourceVersion": str(revision)}, "items": list(items)}
         self.on(f"GET {plural}", lambda request: Answer(presented(request, document)))
         for item in items:
             self.on(f"GET {plural}/{item['metadata']['name']}", partial(_answer, item))
+            self.on(f"GET {plural}/{item['metadata']['name']}/why", partial(self._report, item))
+
+    def _report(self, item: dict[str, Any], _request: Request) -> Answer:
+        """The real report, from a database that holds everything listed."""
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            closing(Store.open(Path(directory), Clocked(time.time()))) as store,
+        ):
+            store.write(partial(_insert, [listed for items in self._listed.values() for listed in items]))
+            with store.read() as tx:
+                return Answer(report_document(build_report(tx, presenter_of(item, tx.now).resource)))
 
     def sent(self, method: str, path: str) -> list[Request]:
         return [one for one in self.requests if (one.method, one.path) == (method, _whole(path))]
@@ -85,6 +106,16 @@ class FakeApi:
         with self._lock:
             found = replies.pop(0) if len(replies) > 1 else replies[0]
         return found if isinstance(found, Answer) else found(request)
+
+
+def _insert(documents: list[dict[str, Any]], tx: Tx) -> None:
+    """Skips those that are too sketchy for their kind's models."""
+    typed = [resource for document in documents if type(resource := presenter_of(document, 0).resource) is not Resource]
+    uids: dict[str | None, str] = {}
+    for resource in sorted(typed, key=lambda resource: resource.owner is not None):
+        owner, labels, status = uids.get(resource.owner), resource.labels, resource.status
+        stored = resources.create(tx, resource.ref, resource.document, labels=labels, owner=owner, status=status)
+        uids[resource.uid] = stored.uid
 
 
 def _answer(item: dict[str, Any], request: Request) -> Answer:

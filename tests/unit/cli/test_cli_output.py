@@ -14,6 +14,7 @@ from rmctl.api.http.summary import sentence
 from tests.support.cli_objects import (
     NO_FIT,
     NOW,
+    ONE_JOB,
     a_condition,
     a_crashing_job,
     a_node,
@@ -119,7 +120,7 @@ def test_the_fleet_of_the_examples(fleet: FakeApi, rmctl: Rmctl, golden: Golden,
 
 
 def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None:
-    fleet.on("GET nodes/node-d", Answer(a_node("node-d", 1, 1, jobs=["hello/primary/web"])))
+    fleet.lists("nodes", a_node("node-d", 1, 1, jobs=["hello/primary/web"]))
     assert "Jobs\n  job/hello/primary/web\n" in rmctl("describe", "node/node-d").out
 
 
@@ -199,9 +200,11 @@ def test_a_bad_minute(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
         "spare-pools": [],
         "nodes": [a_node("node-a", 2, 1, noSchedule=blocks), a_node("node-b", 1, 1, ready=silent)],
         "bundles": [
-            an_object("bundle", "news", ("True", "AllRunning", "1 of 1 job runs"), generation=2, observed=1),
-            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), metadata=going),
-            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), metadata=going),
+            an_object(
+                "bundle", "news", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, generation=2, observed=1
+            ),
+            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), spec=ONE_JOB, metadata=going),
+            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, metadata=going),
         ],
         "jobs": [a_running_job("old/primary/a", "node-a", 8)],
         "reservations": [],

@@ -28,9 +28,7 @@ def fleet(api: FakeApi) -> FakeApi:
     api.on("GET /apis/rmctl/v1", all_kinds())
     for plural, items in {**{plural: [] for plural in the_demo()}, **moves_under_way()}.items():
         api.lists(plural, *items)
-    api.lists(
-        "nodes", a_node("node-a", 2, 2, jobs=["a/primary/b"], noSchedule=[{"reason": "draining", "by": "drain/node-a"}])
-    )
+    api.lists("nodes", a_node("node-a", 2, 2, noSchedule=[{"reason": "draining", "by": "drain/node-a"}]))
     api.on("GET effects", Answer({"items": []}))
     api.on("GET events", Answer({"items": []}))
     return api
@@ -64,9 +62,9 @@ ENDED = [
     a_migration("00000003", "a/primary/b", *ORDER[:-1], "lost", reason="both instances ended"),
     a_migration("00000004", "a/primary/b", *ORDER[:-1]),
     a_moving_job("a/primary/b", "00000005", "pending", reason="waits for its turn"),
-    a_drain("node-a", ("True", "Done", "is empty"), ("a/primary/b", "migrated", "runs on node-b")),
+    a_drain("node-a", ("True", "Done", "node-a has no jobs"), ("a/primary/b", "migrated", "runs on node-b")),
     a_drain("node-a", ("False", "Partial", "1 job is left"), ("a/primary/b", "stuck", "x"), reason="1 job is left"),
-    a_drain("node-a", ("False", "Migrating", "x"), ("a/primary/b", "migrating", "x"), endsAt=ago(1)),
+    a_drain("node-a", ("False", "Migrating", "moves jobs away"), ("a/primary/b", "migrating", "x"), endsAt=ago(1)),
     an_interruption("node-a", ("False", "Draining", "x"), deadline=None, kind="rebalance"),
     an_interruption("node-a", ("False", "Draining", "x"), deadline=ago(1)),
     an_interruption("node-a", ("True", "Lapsed", "the machine was not taken away"), outcome="lapsed"),

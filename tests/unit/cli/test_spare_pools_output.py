@@ -58,7 +58,7 @@ def test_each_spare_is_described(api: FakeApi, rmctl: Rmctl) -> None:
     ]
     found = an_object("spare-pool", "tv", ("False", "Provisioning", "has 1 of 2 spares, 1 on its way"), spec=SPEC)
     found["status"] |= {"nodes": nodes, "consumedLastHour": 3}
-    api.on("GET spare-pools/tv", Answer(found))
+    api.lists("spare-pools", found)
     lines = rmctl("describe", "spare-pool/tv").out.splitlines()
     assert lines[2:6] == [
         "Generation  1, observed 1             Target        2",

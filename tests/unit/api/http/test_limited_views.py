@@ -11,7 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.api.http.explain.visibility import permitted_step, visible_row
+from rmctl.api.http.explain.visibility import for_limited_caller, permitted_step, visible_row
+from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
 from rmctl.resources.conditions import condition
@@ -125,7 +126,8 @@ def test_commands_in_steps_and_suggestions_are_adapted_but_not_in_job_output(com
     expected = expected.format(command)
     assert permitted_step(command) == expected
     assert visible_row(f"1. it had a node: {command}") == f"1. it had a node: {expected}"
-    assert visible_row(f"| usage: {command}") == f"| usage: {command}"
+    output = Section("output", "Last output", (f"usage: {command}",), is_output=True)
+    assert for_limited_caller(Report(Ref("job", "j"), "", (), (), (), (output,), (), ())).sections == (output,)
 
 
 def test_no_page_links_to_a_page_that_refuses_the_token(ana):
@@ -149,7 +151,8 @@ def test_top_counts_the_jobs_of_the_token(rmctl):
 
 def test_describe_suggests_no_command_about_a_node(rmctl):
     own, everything = (rmctl(token, "describe", "node/n1") for token in ("limited", "full"))
-    assert (own.code, "Next:" in own.out, "why node/n1" in everything.out) == (0, False, True)
+    assert (own.code, "Next:" in own.out, "Next:" in everything.out) == (0, False, True)
+    assert "Pool     local" in own.out
 
 
 def test_applying_a_bundle_whose_deletion_waits_for_a_node_gives_the_cause_and_the_way_out(served, ana):

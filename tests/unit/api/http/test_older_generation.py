@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http import summary
-from rmctl.api.http.explain import why
+from rmctl.api.http.presenters.registry import present
 from rmctl.cli.client import waiting
 from rmctl.cli.views import wire
 from rmctl.resources.conditions import condition
@@ -49,7 +49,7 @@ def test_ready_of_an_older_generation_is_shown_as_ready_by_nobody(changed) -> No
                 "rmctl get": wire.ready(document).status,
                 "rmctl wait": bool(goal.reached(document)),
                 "pages and tables": summary.ready(document).status,
-                "why of its owner": why._child(resource)[1],
+                "why of its owner": present(resource, 0.0).status_row()[1],
             }
         )
     counted = Gauges(store).totals().conditions

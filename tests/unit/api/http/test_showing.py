@@ -11,6 +11,7 @@ from rmctl.api.http.summary import fixed_tiers, sentence, summarize
 from rmctl.resources.registry import KINDS
 from tests.support.cli_objects import (
     NOW,
+    ONE_JOB,
     a_crashing_job,
     a_job,
     a_node,
@@ -21,12 +22,13 @@ from tests.support.cli_objects import (
     the_demo,
 )
 
+TIERS = the_demo()["pools"][0]["spec"]
 SAMPLES = [
     *(one for kind in the_demo().values() for one in kind),
     a_crashing_job(),
-    a_crashing_job(nextStartAt=ago(1), lastExit={"signal": 9}),
+    a_crashing_job(nextStartAt=ago(1), lastExit={"at": ago(2), "signal": 9}),
     a_waiting_job("x/primary/y"),
-    a_job("x/primary/y", ("True", "Completed", "completed: exit 0"), lastExit={"code": 0}),
+    a_job("x/primary/y", ("True", "Completed", "completed: exit 0"), lastExit={"at": ago(2), "code": 0}),
     a_job("x/primary/y", ("False", "Dormant", "is stopped"), phase="dormant"),
     a_running_job("x/primary/stopped", "node-a", 4242, spec={"active": False}),
     a_job("x/primary/y", ("False", "Stopping", "")),
@@ -38,22 +40,26 @@ SAMPLES = [
         noSchedule=[{"reason": "Cordoned", "by": "spec"}],
     ),
     a_node("node-e", 2, 1, spec={"tier": "spot", "pool": "other"}, noSchedule=[{"reason": "Draining", "by": "ana"}]),
-    an_object("bundle", "behind", ("True", "AllRunning", "runs"), generation=2, observed=1),
-    an_object("bundle", "going", ("False", "Deleting", "1 job left"), metadata={"deletionTimestamp": ago(3)}),
+    an_object("bundle", "behind", ("True", "AllRunning", "runs"), spec=ONE_JOB, generation=2, observed=1),
+    an_object(
+        "bundle", "going", ("False", "Deleting", "1 job left"), spec=ONE_JOB, metadata={"deletionTimestamp": ago(3)}
+    ),
     an_object(
         "bundle",
         "kept",
         ("False", "Deleting", ""),
+        spec=ONE_JOB,
         metadata={"deletionTimestamp": ago(90), "finalizers": ["rmctl/jobs", "x"]},
     ),
     an_object(
         "bundle",
         "failing",
         ("False", "ReconcileFailed", "cannot be reconciled, and is retried: why"),
+        spec=ONE_JOB,
         metadata={"deletionTimestamp": ago(90), "finalizers": ["a/b"]},
     ),
-    an_object("pool", "lines", ("False", "ReconcileFailed", "is retried: ValueError: no\n  second line")),
-    an_object("pool", "broken", ("False", "InvalidTier", "tier x: two")),
+    an_object("pool", "lines", ("False", "ReconcileFailed", "is retried: ValueError: no\n  second line"), spec=TIERS),
+    an_object("pool", "broken", ("False", "InvalidTier", "tier x: two"), spec=TIERS),
     an_object("template", "plain", ("True", "Valid")),
 ]
 
@@ -76,6 +82,7 @@ def test_a_deletion_that_waits_says_what_for() -> None:
         "bundle",
         "b",
         ("False", "NoDefinition", 'no definition of bundle in project "default"'),
+        spec=ONE_JOB,
         metadata={"deletionTimestamp": ago(90), "finalizers": ["a/b"]},
     )
     assert sentence(failing, now=NOW).endswith(': no definition of bundle in project "default"; a/b left')

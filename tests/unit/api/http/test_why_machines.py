@@ -74,8 +74,12 @@ def test_a_job_tells_how_far_its_machine_is_and_what_follows_if_it_does_not_come
     set_machine(store)
     ordered = ("node/spot-1", "ordered", "1m40s ago", "m5.large of aws in eu-1a, 0.04 per hour")
     assert sections(store, JOB, "Machine", "If it does not join") == [
-        Section("Machine", (ordered, ("", "launched", "not yet", ""))),
-        Section("If it does not join", ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated")),
+        Section("launch", "Machine", (ordered, ("", "launched", "not yet", ""))),
+        Section(
+            "launch-deadlines",
+            "If it does not join",
+            ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated"),
+        ),
     ]
     set_machine(store, booting_since=Clocked().time - 90)
     (machine,) = sections(store, JOB, "Machine")
@@ -100,8 +104,12 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
         page = detail(tx, Index().read(tx), resources.get(tx, POOL), None)
     assert {"Tiers", "Avoided after failed launches"} <= {section.title for section in page.sections}
     assert sections(store, POOL, "Tiers", "Avoided after failed launches") == [
-        Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),
-        Section("Avoided after failed launches", (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),)),
+        Section("tiers", "Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),
+        Section(
+            "backoffs",
+            "Avoided after failed launches",
+            (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),),
+        ),
     ]
 
 
@@ -121,4 +129,4 @@ def test_an_idle_machine_tells_when_it_is_given_back(store: Store, seconds: int,
 
     assert sections(store, NODE, "If no job comes") == []
     store.write(write)
-    assert sections(store, NODE, "If no job comes") == [Section("If no job comes", (told,))]
+    assert sections(store, NODE, "If no job comes") == [Section("idle", "If no job comes", (told,))]

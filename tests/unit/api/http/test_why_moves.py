@@ -129,7 +129,7 @@ def test_a_failed_move_has_the_last_output_of_the_new_instance(moved: Moved) -> 
     moved.move("pending", "aborted", outcome="aborted", reason="the new instance ended", target_key="primary@3f9c1e2a")
     found = moved.why(MIGRATION)
     assert found.sentence.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
-    assert sections(found)["Last output of attempt 2"] == ("| no licence",)
+    assert sections(found)["Last output of attempt 2"] == ("no licence",)
     assert found.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
 
 
