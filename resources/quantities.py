@@ -49,7 +49,7 @@ def size_of(count: int) -> str:
 
 def format_requirements(needs: Mapping[str, Any]) -> str:
     """A job's `requirements` in wire form, in the units of the manifest."""
-    parts = [f"{format_number(needs.get('requiredCapacity', 0))} vcpu"]
+    parts = [f"{format_number(needs['requiredCapacity'])} vcpu"] if "requiredCapacity" in needs else []
     if needs.get("requiredCores"):
         parts.append(f"{needs['requiredCores']} {'core' if needs['requiredCores'] == 1 else 'cores'}")
     if needs.get("requiredMemoryMiB"):

@@ -88,7 +88,7 @@ def build_report(tx: Tx, resource: Resource[Any, Any], sources: Sources = STORE_
         resource.ref,
         sentence,
         facts,
-        more_facts=tuple(fact for fact in presenter.common_facts() if fact.label not in labels),
+        more_facts=tuple(fact for fact in presenter.more_facts() if fact.label not in labels),
         details=tuple(section for section in details if section.rows),
         sections=tuple(section for section in sections if section.rows),
         steps=steps,

@@ -14,7 +14,9 @@ from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.custom import Defined
+from rmctl.resources.kinds.job_entry import PartialRequirements
 from rmctl.resources.names import Ref, shown
+from rmctl.resources.quantities import format_requirements
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import Resource
 from rmctl.store.db.transaction import Tx
@@ -160,6 +162,13 @@ class Presenter(Generic[R]):
             return (name, "Unknown", "-", "")
         is_current = ready.observed_generation >= self.resource.generation
         return (name, ready.status if is_current else "Unknown", ready.reason, shortened(ready.message))
+
+    def more_facts(self) -> Iterable[Fact]:
+        """For the web page, which shows those that `facts` lacks."""
+        yield from self.common_facts()
+        if isinstance(requirements := getattr(self.resource.spec, "requirements", None), PartialRequirements):
+            yield Fact("Asks", format_requirements(requirements.model_dump(by_alias=True, exclude_none=True)))
+        yield Fact("Generation", self.generation)
 
     def common_facts(self) -> Iterable[Fact]:
         """The fields that mean the same in every kind that has them."""

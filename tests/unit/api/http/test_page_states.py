@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from rmctl.resources.conditions import condition
+from rmctl.resources.kinds.alert import WatchedProblem
 from rmctl.resources.kinds.node import NoSchedule
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
@@ -149,3 +150,21 @@ def test_the_title_of_a_cause_does_not_end_within_brackets(served):
     served.store.write(lambda tx: put(tx, Ref("drain", "node-a"), {"node": "node-a"}, waiting))
     found = {one["title"]: one["detail"] for one in served.client.get("/ui").json()["causes"]}
     assert found["drain/node-a is waiting"] == waiting.message
+
+
+def test_an_alert_links_its_problems_in_their_own_projects(served):
+    names = ("blue: job/ch-1/primary/web", "node/node-a")
+    problems = tuple(WatchedProblem(resource=name, reason="NoFit", due_at=0.0) for name in names)
+    spec = {"to": [{"mail": "ops@example.org"}]}
+    served.store.write(lambda tx: put(tx, Ref("alert", "ops", "default"), spec, problems=problems))
+    links = re.findall(r'<td><a href="([^"]+)"', text(served, "/ui/alert/ops"))
+    assert links == [f"{WEB}?project=blue", "/ui/node/node-a"]
+
+
+def test_a_page_has_the_facts_of_describe_and_those_that_every_kind_has(served):
+    spec = {"images": ["a"], "requirements": {"requiredCapacity": 2}}
+    served.store.write(lambda tx: put(tx, Ref("template", "big", "default"), spec))
+    facts = {path: served.client.get(path).json()["facts"] for path in (WEB, "/ui/template/big")}
+    described = served.get("jobs/ch-1.primary.web/why")["facts"]
+    assert facts[WEB][: len(described)] == [{"title": fact["label"], "text": fact["text"]} for fact in described]
+    assert {"title": "Asks", "text": "2 vcpu"} in facts["/ui/template/big"]
