@@ -1,4 +1,4 @@
-"""The list of all controllers."""
+"""All built-in controllers, and the table of what they watch."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from rmctl.controllers.kinds.spare_pool.controller import SparePoolController
 from rmctl.controllers.kinds.template import TemplateController
 from rmctl.controllers.kinds.webhook import WebhookController
 from rmctl.controllers.runtime.controller import Controller
+from rmctl.controllers.runtime.watches import ControllerWatches
 
 CONTROLLERS: tuple[Controller[Any, Any], ...] = (
     PoolController(),
@@ -36,3 +37,5 @@ CONTROLLERS: tuple[Controller[Any, Any], ...] = (
     AlertController(),
     NodeServiceController(),
 )
+WATCHES = ControllerWatches(CONTROLLERS)
+"""Every store is opened with this table."""

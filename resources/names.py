@@ -109,3 +109,7 @@ def job_ref(name: str, project: str = "default") -> Ref:
     """`name` may be in either form."""
     key = job_key(name)
     return Ref("job", name if key is None else key.wire, project)
+
+
+def bundle_of(job: Ref) -> Ref:
+    return Ref("bundle", job.name.partition(".")[0], job.project)

@@ -14,6 +14,7 @@ from rmctl.api.listeners import Listener
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.cli.server.sockets import ANYWHERE
 from rmctl.controllers.providers.agents import Connections
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.resources.version import VERSION
@@ -47,7 +48,7 @@ class Cluster:
         self.environment = DatabaseTime()
         limits = Limits(settings.store_timeout_seconds, settings.store_connections)
         clock = self.environment.clock
-        self.store = PostgresStore.connect(settings.store, folder, self.environment, clock, limits=limits)
+        self.store = PostgresStore.connect(settings.store, folder, self.environment, WATCHES, clock, limits=limits)
         self.store.on_out_of_step = self._fail
         self.secrets = SealedSecrets(self.store, folder / "secrets", self.environment.token)
         self.store.write(self.secrets.join)

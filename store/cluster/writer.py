@@ -23,7 +23,7 @@ from rmctl.store.cluster import commits, note_texts
 from rmctl.store.cluster.commits import Position
 from rmctl.store.cluster.health import Health
 from rmctl.store.db.kept import Kept
-from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
+from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable, translate_error
 from rmctl.store.db.writer import Batch, Listener, Request, Writer
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, OutOfStep, TransactionLost
@@ -55,12 +55,13 @@ class SharedWriter(Writer):
     def __init__(
         self,
         environment: Environment,
+        watches: WatchTable,
         connection: SharedConnection,
         listeners: list[Listener],
         before_commit: Callable[[Tx], None],
         health: Health,
     ) -> None:
-        super().__init__(environment, connection, listeners, before_commit)
+        super().__init__(environment, watches, connection, listeners, before_commit)
         self._health = health
         connection.begin(writing=True)
         tx = self._transaction()

@@ -24,7 +24,7 @@ from threading import Lock, RLock
 from typing import Any, Protocol, TypeVar, cast
 
 from rmctl.store.db.kept import Kept
-from rmctl.store.db.transaction import PinnedConnection, Tx, translate_error
+from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable, translate_error
 from rmctl.store.environment import Environment, Signal
 from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, WriteInsideWrite
 
@@ -122,6 +122,7 @@ class Writer:
     def __init__(
         self,
         environment: Environment,
+        watches: WatchTable,
         connection: PinnedConnection,
         listeners: list[Listener],
         before_commit: Callable[[Tx], None],
@@ -129,6 +130,7 @@ class Writer:
         """`before_commit` writes what the functions have left in memory."""
         self._before_commit = before_commit
         self._environment = environment
+        self._watches = watches
         self._connection = connection
         self._listeners = listeners
         self._hooks: list[CommitHook] = []
@@ -336,6 +338,7 @@ class Writer:
             environment.now(),
             writable=True,
             new_uuid=environment.uuid,
+            watches=self._watches,
             follow=self._tell_followers,
             kept=self._kept,
         )

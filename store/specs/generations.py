@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -12,11 +12,10 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.image_pin import ImagePin
-from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
+from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin
+from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import Resource
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import deleted_resources as deleted_table
@@ -29,11 +28,9 @@ KEPT = 10
 """Generations of one resource, with the present one."""
 MAX_PINS_PER_ENTRY = KEPT
 KEPT_DELETED_SECONDS = 86_400.0
-OPERATIONS = frozenset({"migration", "drain", "interruption"})
-"""Kinds that do something once. They have no history, and neither have jobs, which belong to their bundle."""
-WITHOUT_HISTORY = OPERATIONS | {"job"}
-NOT_RESTORED = WITHOUT_HISTORY | {"node"}
-"""The agent of a node creates it again when it connects."""
+OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
+WITHOUT_HISTORY = OPERATIONS | {kind.name for kind in KINDS if not kind.applied}
+NOT_RESTORED = WITHOUT_HISTORY | {kind.name for kind in KINDS if kind.has_agent}
 AnyResource = Resource[Any, Any]
 
 
@@ -159,19 +156,16 @@ def problem(resource: AnyResource) -> str:
 
 
 def note_status(tx: Tx, old: AnyResource, new: AnyResource) -> None:
-    """Record since when a generation was ready that is not ready any more, and its image digests.
-
-    While a generation is ready, its condition says since when.
-    """
+    """Record since when a generation was ready, once its condition no longer says so."""
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)
-    if isinstance(new, Bundle | NodeService) and any(pin.digest for pin in new.status.images):
-        is_recorded = old.status.images == new.status.images and old.status.observed_generation == new.generation
-        if not is_recorded:
-            _record_images(tx, new, [pin for pin in new.status.images if pin.digest])
 
 
-def _record_images(tx: Tx, owner: AnyResource, current: Sequence[ImagePin]) -> None:
+def record_images(tx: Tx, old: AnyResource, owner: AnyResource) -> None:
+    """A status hook for kinds with image pins in `status.images`: records their digests with the generation."""
+    current = [pin for pin in owner.status.images if pin.digest]
+    if not current or (old.status.images == owner.status.images and old.status.observed_generation == owner.generation):
+        return
     recorded = {row.generation: row.images for row in tx.execute(_images, {"u": owner.uid})}
     if owner.generation not in recorded:
         close(tx, owner)

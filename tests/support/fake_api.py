@@ -19,6 +19,7 @@ from urllib.parse import parse_qsl, urlsplit
 from rmctl.api.http.explain.why import build_report, report_document
 from rmctl.api.http.resources import tables
 from rmctl.api.http.summary import presenter_of
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.resource import Resource
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -89,7 +90,7 @@ class FakeApi:
         """The real report, from a database that holds everything listed."""
         with (
             tempfile.TemporaryDirectory() as directory,
-            closing(Store.open(Path(directory), Clocked(time.time()))) as store,
+            closing(Store.open(Path(directory), Clocked(time.time()), WATCHES)) as store,
         ):
             store.write(partial(_insert, [listed for items in self._listed.values() for listed in items]))
             with store.read() as tx:

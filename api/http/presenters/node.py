@@ -17,11 +17,11 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, people
 from rmctl.resources.quantities import format_number
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.messages import on_one_line
 from rmctl.store import effects, nodes, resources
 from rmctl.store.capacity import ledger, volumes, windows
-from rmctl.store.capacity.ledger import DRAINING
 from rmctl.store.db.transaction import Tx
 
 UNITS = {"memory": " MiB"}

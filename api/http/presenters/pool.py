@@ -82,7 +82,11 @@ def _list_pool(tx: Tx, name: str) -> tuple[list[Row], list[Row]]:
     nodes = (node for node in resources.list_all(tx, "node") if node.spec.pool == name)
     return (
         [Presenter(node, tx.now).status_row() for node in nodes],
-        [JobPresenter(job, tx.now).status_row() for job in resources.pending_jobs(tx, name) if isinstance(job, Job)],
+        [
+            JobPresenter(job, tx.now).status_row()
+            for job in resources.list_pending(tx, "job", name)
+            if isinstance(job, Job)
+        ],
     )
 
 

@@ -15,10 +15,11 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, writes
 from rmctl.api.http.services import Caller
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.bundle import BundleStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.store import changes, events, queue, resources, template_users
+from rmctl.store import changes, events, queue, referrers, resources
 from rmctl.store.db import tables
 from rmctl.store.db.read_ahead import ReadAhead
 from rmctl.store.db.statements import Statement
@@ -81,7 +82,7 @@ def content(store: Store) -> dict[str, list[Any]]:
 @pytest.fixture
 def plain():
     """A store whose applies are not rehearsed."""
-    with closing(Store.in_memory(Clocked())) as other:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as other:
         yield other
 
 
@@ -189,4 +190,4 @@ def test_template_users_are_found_under_either_spelling_of_their_fields(store):
         resources.create(tx, node, {"pool": "local", "spare": {"warm_for": ["main"]}})
 
     store.write(create)
-    assert store.write(lambda tx: template_users.find(tx, Ref("template", "main", "default"))) == [FIRST, node]
+    assert store.write(lambda tx: referrers.find(tx, Ref("template", "main", "default"))) == [FIRST, node]
