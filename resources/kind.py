@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, built_in_kind
 from rmctl.resources.resource import Resource, Spec, Status
 
 Propose = Callable[[Ref, Document], Document]
@@ -84,6 +84,13 @@ class Kind:
     references: Callable[[Ref, Document], Iterable[Ref]] | None = None
     """The resources that a stored spec refers to, for `store.referrers`. An empty project matches every project."""
     group: Group | None = None
+
+    @classmethod
+    def of(
+        cls, name: str, resource: type[Resource[Any, Any]], spec: type[Spec], status: type[Status], **traits: Any
+    ) -> Kind:
+        """A built-in kind, with the names that `BUILT_IN_KINDS` gives it."""
+        return cls(resource=resource, spec=spec, status=status, **built_in_kind(name)._asdict(), **traits)
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,40 @@ MAX_KEY = 512
 ROLES = ("primary", "backup")
 
 
+class KindName(NamedTuple):
+    """The part of a `Kind` that clients need."""
+
+    name: str
+    plural: str
+    short: tuple[str, ...] = ()
+    namespaced: bool = True
+    order: int = 100
+    has_agent: bool = False
+
+
+BUILT_IN_KINDS = (
+    KindName("pool", "pools", ("po",), namespaced=False, order=10),
+    KindName("node", "nodes", ("no",), namespaced=False, order=30, has_agent=True),
+    KindName("interruption", "interruptions", ("intr",), namespaced=False, order=35),
+    KindName("drain", "drains", ("dr",), namespaced=False, order=40),
+    KindName("migration", "migrations", ("mig",), order=45),
+    KindName("bundle", "bundles", ("bd",), order=50),
+    KindName("job", "jobs", ("jb",), order=60),
+    KindName("reservation", "reservations", ("rsv",), order=65),
+    KindName("template", "templates", ("tpl",), order=70),
+    KindName("schedule", "schedules", order=80),
+    KindName("webhook", "webhooks", order=82),
+    KindName("alert", "alerts", order=84),
+    KindName("spare-pool", "spare-pools", ("sp",), namespaced=False, order=20),
+    KindName("node-service", "node-services", ("nsv",), namespaced=False, order=55),
+)
+"""Kept apart from the models in the registry, so that the command line starts without pydantic."""
+
+
+def built_in_kind(name: str) -> KindName:
+    return {kind.name: kind for kind in BUILT_IN_KINDS}[name]
+
+
 class JobKey(NamedTuple):
     """The full name of a job: `ch-1/primary/encode` for people, `ch-1.primary.encode` on the wire."""
 

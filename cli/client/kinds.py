@@ -1,12 +1,13 @@
-"""The names of the kinds, without their models, which are slow to import."""
+"""Resolves a word on the command line to a kind, built in or discovered from the server."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from rmctl.cli.errors import ServerRefused, UnknownKind
-from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS
+from rmctl.resources.names import BUILT_IN_KINDS, BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS, built_in_kind
+from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exported
 
 if TYPE_CHECKING:
     from rmctl.cli.client.http import Client
@@ -14,35 +15,9 @@ if TYPE_CHECKING:
 TYPO = 0.7
 """From this likeness on a word counts as a misspelt kind, and not as the name of a bundle."""
 EVERYTHING = ("resources", "resource", "all")
-
-
-class KindName(NamedTuple):
-    """The part of `rmctl.resources.registry.Kind` that a client needs. `order` is that of `rmctl get resources`."""
-
-    name: str
-    plural: str
-    short: tuple[str, ...] = ()
-    namespaced: bool = True
-    order: int = 100
-
-
-KINDS = (
-    KindName("pool", "pools", ("po",), namespaced=False, order=10),
-    KindName("node", "nodes", ("no",), namespaced=False, order=30),
-    KindName("interruption", "interruptions", ("intr",), namespaced=False, order=35),
-    KindName("drain", "drains", ("dr",), namespaced=False, order=40),
-    KindName("migration", "migrations", ("mig",), order=45),
-    KindName("bundle", "bundles", ("bd",), order=50),
-    KindName("job", "jobs", ("jb",), order=60),
-    KindName("reservation", "reservations", ("rsv",), order=65),
-    KindName("template", "templates", ("tpl",), order=70),
-    KindName("schedule", "schedules", order=80),
-    KindName("webhook", "webhooks", order=82),
-    KindName("alert", "alerts", order=84),
-    KindName("spare-pool", "spare-pools", ("sp",), namespaced=False, order=20),
-    KindName("node-service", "node-services", ("nsv",), namespaced=False, order=55),
-)
-POOL, NODE, INTERRUPTION, DRAIN, MIGRATION, BUNDLE, JOB, RESERVATION, TEMPLATE, *_ = KINDS
+KINDS = BUILT_IN_KINDS
+POOL, NODE, DRAIN, MIGRATION = map(built_in_kind, ("pool", "node", "drain", "migration"))
+BUNDLE, JOB, RESERVATION, TEMPLATE = map(built_in_kind, ("bundle", "job", "reservation", "template"))
 
 
 def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client.fetching import fetch, fetch_all, fetch_summaries, served_kinds
-from rmctl.cli.client.kinds import EVERYTHING, NODE
+from rmctl.cli.client.kinds import EVERYTHING
 from rmctl.cli.client.projects import AllProjects, elsewhere, refuse_name, report_others
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -76,8 +76,8 @@ def get(
             raise refuse_name()
         wanted = [target._replace(project=ALL_PROJECTS) for target in wanted]
     projects = all_projects and any(target.kind.namespaced for target in wanted)
-    only_nodes = all(target.kind == NODE for target in wanted)
-    layout = Layout(wide=form == "wide", projects=projects, headers=not no_headers, agents=only_nodes)
+    agents = all(target.kind.has_agent for target in wanted)
+    layout = Layout(wide=form == "wide", projects=projects, headers=not no_headers, agents=agents)
     if watch:
         from rmctl.cli.watch import watch_resources
 

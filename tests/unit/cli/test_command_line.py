@@ -31,7 +31,7 @@ def refusal(ask: Callable[[], object]) -> str:
 
 
 def test_the_kinds_that_a_client_knows_are_those_that_are_registered() -> None:
-    registered = {(k.name, k.plural, k.short, k.namespaced, k.order) for k in REGISTERED}
+    registered = {(k.name, k.plural, k.short, k.namespaced, k.order, k.has_agent) for k in REGISTERED}
     assert set(map(tuple, KINDS)) == registered
 
 
