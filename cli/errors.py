@@ -93,6 +93,8 @@ class Unreachable(CliError):
 
     exit_code = UNREACHABLE
     reason = "Unreachable"
+    errno: int | None = None
+    """Why the connection could not be opened, if the system said so."""
 
 
 class BadEnvironment(CliError):

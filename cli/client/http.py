@@ -263,7 +263,9 @@ class Client:
             why = messages.UNREACHABLE.format(address=self.address, why=reason_of(error))
             starting = _starting_server(host) if scheme == "unix" else None
             hint = messages.START_HINT if self.address.is_local else ""
-            raise Unreachable(why, hint=messages.STARTING_HINT.format(pid=starting) if starting else hint) from None
+            failure = Unreachable(why, hint=messages.STARTING_HINT.format(pid=starting) if starting else hint)
+            failure.errno = error.errno
+            raise failure from None
         if connection.sock is not None:
             connection.sock.settimeout(ANSWER_SECONDS)
         return connection

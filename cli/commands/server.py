@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
@@ -145,12 +146,12 @@ def stop(
 
 def _absent(error: Unreachable) -> bool:
     """Whether no process listens, as opposed to one that does not answer."""
-    return error.message.endswith(("no such file or directory", "connection refused"))
+    return error.errno in (errno.ENOENT, errno.ECONNREFUSED)
 
 
 def _has_exited(session: Session, error: Unreachable, pid: object) -> bool:
     """Whether the data folder is free. A server closes its listeners first and removes its socket last."""
-    if session.address.scheme != "unix" or not error.message.endswith("connection refused"):
+    if session.address.scheme != "unix" or error.errno != errno.ECONNREFUSED:
         return _absent(error)
     from rmctl.agent.shim.processes import stat
 

@@ -107,6 +107,6 @@ def _wide_cells(document: Document) -> tuple[str, ...]:
 
 
 def not_ready(found: Sequence[Summary]) -> list[Document]:
-    """The resources with a problem, jobs first: their state explains that of the others."""
+    """The resources with a problem, owned ones first: their state explains that of their owners."""
     bad = [summary.document for summary in found if summary.is_problem]
-    return sorted(bad, key=lambda document: document.get("kind") != "job")
+    return sorted(bad, key=lambda document: not metadata(document).get("ownerReferences"))

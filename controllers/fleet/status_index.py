@@ -129,6 +129,10 @@ class Lines:
         return self.by_kind.get(kind, ())
 
     @property
+    def pending_jobs(self) -> list[Line]:
+        return [line for line in self.unsettled.values() if line.kind == "job" and line.pending]
+
+    @property
     def projects(self) -> tuple[str, ...]:
         """`default` and every project that has resources."""
         return tuple(sorted(filter(None, self.project_counts)))

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages.detail import detail
-from rmctl.api.http.summary import summarize
 from rmctl.cli.views.prices import purchase_lines
 from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.fleet.status_index import StatusIndex
@@ -22,6 +21,7 @@ from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.cloud_sites import ec2_error
 from tests.support.cloud_stage import REGIONS, Clouds, clouds_in
 from tests.support.elastic_fleet import BOOT_SECONDS, SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet
+from tests.support.presenting import summarize
 
 POOL, BUNDLE, JOB = "pool/local", "bundle/b", "job/b/primary/web"
 LARGE = {**SMALL, "instanceType": "m5.xlarge", "totalCapacity": 4}

@@ -238,12 +238,13 @@ def test_why_a_job_waits(served):
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
     assert why["sentence"] == "job/ch-1/primary/web waits for a place."
     assert why["sections"][:3] == [
-        {"title": "Planned just now", "rows": ["no node fits: 1 node has 0 vcpu free, 1 needed"]},
+        {"id": "planned", "title": "Planned just now", "rows": ["no node fits: 1 node has 0 vcpu free, 1 needed"]},
         {
+            "id": "refused-nodes",
             "title": "Why each node was refused",
             "rows": [["n", "has 0 vcpu free, 1 needed"]],
         },
-        {"title": "Would fit if", "rows": [f"1. more: {join}"]},
+        {"id": "would-fit", "title": "Would fit if", "rows": [f"1. more: {join}"]},
     ]
     assert "Conditions" not in {section["title"] for section in why["sections"]}, "the first line has their message"
     assert why["next"] == [join]

@@ -69,6 +69,22 @@ class LeaseController:
             requeue_after=None if over else until - facts.now,
         )
 '''
+PRESENTER = '''"""The presenter of leases."""
+
+from rmctl.api.http.presenters.base import Presenter
+from rmctl.api.http.presenters.report import Fact
+from rmctl.resources.kinds.lease import Lease
+
+
+class LeasePresenter(Presenter[Lease]):
+    kind = "lease"
+
+    def detail(self):
+        return f"{self.resource.spec.holder} for {self.resource.spec.seconds:g}s"
+
+    def facts(self):
+        yield Fact("Holder", self.resource.spec.holder)
+'''
 KIND_LINE = '    Kind("lease", "leases", Lease, LeaseSpec, LeaseStatus, ("ls",), order=80),\n'
 CONTROLLER_LINE = "    LeaseController(),\n"
 LEASE = {
@@ -97,6 +113,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "resources" / "kinds" / "lease.py").write_text(MODEL)
     (folder / "controllers" / "kinds" / "lease.py").write_text(CONTROLLER)
+    (folder / "api" / "http" / "presenters" / "lease.py").write_text(PRESENTER)
     changes = [
         with_lines(
             folder / "resources" / "registry.py",
@@ -138,7 +155,8 @@ def test_it_is_applied_reconciled_and_shown_like_any_other(fleet: Fleet) -> None
     found = json.loads(fleet.rmctl("get", "ls/door", "-o", "json").out)
     assert (found["spec"], found["status"]["observedGeneration"]) == (LEASE["spec"], 1)
     assert "lease/door" in fleet.rmctl("get", "resources").out
-    assert "is held by ada" in fleet.rmctl("describe", "lease", "door").out
+    assert fleet.rmctl("get", "leases").out.endswith("  ada for 3600s\n")
+    assert fleet.rmctl("describe", "lease", "door").out.startswith("lease/door is held by ada.\n\nHolder  ada\n")
     assert "LeaseTaken" in fleet.rmctl("events", "--for", "lease/door").out
     assert "leases" in fleet.rmctl("api-resources").out
 

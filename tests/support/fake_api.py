@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -94,7 +94,9 @@ class FakeApi:
         ):
             store.write(partial(_insert, [listed for items in self._listed.values() for listed in items]))
             with store.read() as tx:
-                return Answer(report_document(build_report(tx, presenter_of(item, tx.now).resource)))
+                resource = presenter_of(item, tx.now).resource
+                stored = resources.find(tx, resource.ref) or resource
+                return Answer(report_document(build_report(tx, replace(resource, uid=stored.uid))))
 
     def sent(self, method: str, path: str) -> list[Request]:
         return [one for one in self.requests if (one.method, one.path) == (method, _whole(path))]

@@ -15,9 +15,9 @@ from rmctl.api.http.resources import tables
 from rmctl.api.http.resources.endpoints import included_objects, unchanged
 from rmctl.api.http.resources.records import RecordRoutes, Scope, event_document
 from rmctl.api.http.services import Services
-from rmctl.api.http.summary import short
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import kind_named
@@ -159,7 +159,7 @@ def _table(items: list[Document], now: float, include: tables.Include, metadata:
     rows = [
         {
             "cells": [
-                short(max(0.0, now - instant(event["lastTimestamp"]))),
+                format_age(max(0.0, now - instant(event["lastTimestamp"]))),
                 event["type"],
                 event["reason"],
                 f"{event[INVOLVED]['kind']}/{event[INVOLVED]['name']}",

@@ -19,10 +19,11 @@ from rmctl.api.http.resources.tables import Include, object_of, of_rows
 from rmctl.api.http.resources.uncordoning import uncordon
 from rmctl.api.http.resources.writes import Patch, Stored
 from rmctl.api.http.services import Services
-from rmctl.api.http.summary import condition, short
+from rmctl.api.http.summary import condition
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING
@@ -258,7 +259,7 @@ def _row(node: Document, now: float, include: Include) -> Document:
     ready = {"True": "Ready", "False": "NotReady"}.get(node["status"]["conditions"][0]["status"], "Unknown")
     status = f"{ready},SchedulingDisabled" if node["spec"].get("unschedulable") else ready
     version = node["status"]["nodeInfo"]["kubeletVersion"] or "-"
-    cells = [metadata["name"], status, "<none>", short(now - instant(metadata["creationTimestamp"])), version]
+    cells = [metadata["name"], status, "<none>", format_age(now - instant(metadata["creationTimestamp"])), version]
     return {"cells": cells, "object": object_of(node, include)}
 
 

@@ -28,9 +28,6 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.durations import format_age, format_duration
-from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.event import CHRONICLE
 from rmctl.resources.records.messages import scoped, shortened
@@ -146,7 +143,7 @@ def detail(
     children = resources.children(tx, resource.uid)
     line, *owned = entries(tx, (resource, *children[:MAX_CHILDREN]))
     ready = conditions.find(resource.status.conditions, "Ready")
-    restarts = resource.status.restarts if isinstance(resource, Job) else None
+    restarts = resource.status.restarts if presenter.runs_instances else None
     return Detail(
         name=presenter.title,
         of=resource.ref.kind,
@@ -171,8 +168,8 @@ def detail(
         events=events_of(tx, events.list_for(tx, uid=resource.uid, limit=MAX_EVENTS, without=CHRONICLE)),
         document=document,
         funnel=funnel(explanation),
-        devices=list_devices(tx, resource.name) if isinstance(resource, Node) else (),
-        trends=_trends(tx, resource.name) if isinstance(resource, Pool) else (),
+        devices=list_devices(tx, resource.name) if "devices" in presenter.charts else (),
+        trends=_trends(tx, resource.name) if "trends" in presenter.charts else (),
         has_log=presenter.runs_instances,
     )
 
@@ -187,7 +184,7 @@ def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
             for line in sorted(members, key=lambda line: (line.ready == "True", line.project, line.stored_name))
         ]
 
-    return rows(lines.of("node")), rows(job for job in lines.unsettled.values() if job.kind == "job" and job.pending)
+    return rows(lines.of("node")), rows(lines.pending_jobs)
 
 
 def _owner(tx: Tx, resource: Stored) -> tuple[str, str]:

@@ -17,7 +17,7 @@ from rmctl.api.http.pages.parts.output import Cleaner, mark
 from rmctl.api.http.pages.render import HEADERS, HOME
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.summary import ready, sentence
+from rmctl.api.http.summary import presenter_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref, people
 from rmctl.resources.wire import to_wire
@@ -92,12 +92,12 @@ async def read(request: Request, ref: Ref, known: Known, now: float) -> Log:
     only = queries.flag(query, "only")
     found = mark(Cleaner().clean(answer.content, last=True), searched, only=only)
     page, project = f"{HOME}/job/{quote(ref.name)}", {"project": ref.project} if ref.project != "default" else {}
-    state = ready(known.document)
+    presenter = presenter_of(known.document, now)
     return Log(
         people(ref.name),
         f"{page}{_query(project)}",
-        sentence(known.document, now=now),
-        state.reason,
+        presenter.sentence(),
+        presenter.ready.reason,
         known.attempts,
         attempt,
         searched,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar
 
 from rmctl.api.http.presenters import workflow_runs
 from rmctl.api.http.presenters.report import Fact, Link, Row, Section, Summary
@@ -25,8 +25,8 @@ R = TypeVar("R", bound=Resource[Any, Any])
 Tiers = Mapping[str, str]
 """The fixed tier of each pool, to which its registered nodes belong."""
 NO_TIERS: Tiers = {}
-RUNTIME_REASONS = ("ReconcileFailed", "Paused")
-"""The Ready reasons that the runtime sets on resources of any kind."""
+RUNTIME_REASONS = ("ReconcileFailed", "Paused", "Deleting")
+"""The Ready reasons that mean the same in every kind. Their messages continue the resource's name."""
 COMMON_STATUS_FIELDS = {
     "Phase": ("phase",),
     "Address": ("address",),
@@ -77,6 +77,8 @@ class Presenter(Generic[R]):
     """Whether `why` lists the conditions. Turn it off if the kind's own sections cover them."""
     runs_instances: ClassVar[bool] = False
     """Whether the kind runs processes on a node, and therefore has logs and restarts."""
+    charts: ClassVar[tuple[Literal["devices", "trends"], ...]] = ()
+    """The charts on its web page."""
 
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource

@@ -6,42 +6,37 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from rmctl.resources.names import Ref
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import CHRONICLE
-from rmctl.resources.resource import Resource
 from rmctl.store import effects, events
 from rmctl.store.db.transaction import Tx
 from rmctl.store.events import EventRecord
+from rmctl.store.specs import generations
 
-Stored = Resource[Any, Any]
 Row = tuple[str, ...]
-WRITES = ("created generation ", "applied generation ")
 NEWEST_EVENTS = 50
-MOST_RANKED = 10
+MAX_RANKED = 10
 
 
-def steps(tx: Tx, job: Stored) -> tuple[Row, ...]:
+def steps(tx: Tx, job: Job) -> tuple[Row, ...]:
     """Time and text of each known step, from the last change of its bundle until it was ready."""
     decision = _decision(tx, job)
-    found: list[tuple[float, str]] = []
-    request = _request(tx, job, before=decision.last_at if decision else tx.now)
-    if request is not None:
-        found.append((request.last_at, request.message))
+    timeline = _request(tx, job, before=decision.last_at if decision else tx.now)
     if decision is not None:
-        found.append((decision.last_at, f"placed on {decision.message}"))
+        timeline.append((decision.last_at, f"placed on {decision.message}"))
     start = _start(tx, job)
     if start is not None:
-        found.append((start.created_at, f"{start.kind} recorded as {start.key}"))
+        timeline.append((start.created_at, f"{start.kind} recorded as {start.key}"))
         if start.completed_at is not None:
             took = (start.completed_at - (start.started_at or start.created_at)) * 1000
-            found.append((start.completed_at, f"{start.state} after {max(took, 0):.0f} ms"))
+            timeline.append((start.completed_at, f"{start.state} after {max(took, 0):.0f} ms"))
     if job.status.ready_at is not None:
-        found.append((job.status.ready_at, "ready"))
-    return tuple((_clock(at), text) for at, text in sorted(found, key=lambda step: step[0]))
+        timeline.append((job.status.ready_at, "ready"))
+    return tuple((_clock(at), text) for at, text in sorted(timeline, key=lambda step: step[0]))
 
 
-def choice(tx: Tx, job: Stored) -> tuple[Row, ...]:
+def choice(tx: Tx, job: Job) -> tuple[Row, ...]:
     """The chosen node, the nodes ranked below it, and the counts of refused nodes by reason, all as of the decision."""
     decision = _decision(tx, job)
     ranked = decision.payload.get("ranked") if decision is not None else None
@@ -52,7 +47,7 @@ def choice(tx: Tx, job: Stored) -> tuple[Row, ...]:
         return ()
     drawn = decision.payload.get("drawn") or ()
     rows: list[Row] = [(str(best["node"]), "chosen", _advantage(ranked, drawn))]
-    for plan in ranked[:MOST_RANKED]:
+    for plan in ranked[:MAX_RANKED]:
         if plan is not best:
             equal = plan["node"] in drawn
             reason = "equal, not drawn" if equal else _disadvantage(best["levels"], plan["levels"])
@@ -77,24 +72,21 @@ def _disadvantage(best: Mapping[str, float], other: Mapping[str, float]) -> str:
     return "equal, and later by name"
 
 
-def _request(tx: Tx, job: Stored, *, before: float) -> EventRecord | None:
-    """The newest write of the spec from which the job comes, before it was placed."""
-    service = job.spec.node_service
-    bundle = Ref("node-service" if service else "bundle", job.spec.bundle, "" if service else job.project)
-    written = (
-        event
-        for event in events.list_for(tx, bundle, limit=NEWEST_EVENTS, without=CHRONICLE)
-        if event.type == "AuditAppended" and any(word in event.message for word in WRITES) and event.last_at <= before
-    )
-    return next(written, None)
+def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
+    """The latest generation of its owner's spec before the job was placed, if it is still on record."""
+    for generation in generations.of(tx, job.owner) if job.owner else ():
+        if generation.at is not None and generation.at <= before:
+            verb = "created" if generation.number == 1 else "applied"
+            return [(generation.at, f"{generation.written_by} {verb} generation {generation.number}")]
+    return []
 
 
-def _decision(tx: Tx, job: Stored) -> EventRecord | None:
-    found = events.list_for(tx, uid=job.uid, limit=NEWEST_EVENTS, without=CHRONICLE)
-    return next((event for event in found if event.type == "PlacementDecision"), None)
+def _decision(tx: Tx, job: Job) -> EventRecord | None:
+    recent = events.list_for(tx, uid=job.uid, limit=NEWEST_EVENTS, without=CHRONICLE)
+    return next((event for event in recent if event.type == "PlacementDecision"), None)
 
 
-def _start(tx: Tx, job: Stored) -> EffectRecord | None:
+def _start(tx: Tx, job: Job) -> EffectRecord | None:
     """The effect that started the current attempt."""
     key = f"start/{job.status.run_generation}/{job.status.attempt}"
     return next((effect for effect in effects.list_of(tx, job.uid) if effect.key == key), None)

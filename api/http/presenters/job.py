@@ -49,7 +49,7 @@ class JobPresenter(Presenter[Job]):
             target = f" to {move.target_node}" if move.target_node else ""
             progress = joined(f"moves{target}, {move.phase}", move.reason, separator=": ")
             detail = progress if self.ready.reason == "Moving" else f"{detail}; {progress}"
-        return joined(detail, self._no_restart if runs_stopped(self.resource) else "", separator="; ")
+        return joined(detail, self._no_restart if self.runs_stopped else "", separator="; ")
 
     def has_subject(self) -> bool:
         clock, reason = self.resource.status.schedule, self.ready.reason
@@ -65,13 +65,13 @@ class JobPresenter(Presenter[Job]):
 
     def sentence(self) -> str:
         sentence = super().sentence()
-        if self.resource.deleting or not runs_stopped(self.resource):
+        if self.resource.deleting or not self.runs_stopped:
             return sentence
         return f"{sentence.rstrip('.')}. After `rmctl stop` it is {self._no_restart}."
 
     def status_row(self) -> tuple[str, str, str, str]:
         name, status, reason, message = super().status_row()
-        return name, status, reason, f"{message}; {self._no_restart}" if runs_stopped(self.resource) else message
+        return name, status, reason, f"{message}; {self._no_restart}" if self.runs_stopped else message
 
     def facts(self) -> Iterable[Fact]:
         job = self.resource
@@ -112,6 +112,11 @@ class JobPresenter(Presenter[Job]):
             return Findings(sections, (plan.command,))
         usual = next_steps(tx, job) if migration is None else moves.next_steps(migration)
         return Findings(sections, permits.next_steps(tx, job) or usual)
+
+    @property
+    def runs_stopped(self) -> bool:
+        """Whether the job still has a node after `rmctl stop`."""
+        return _is_stopped(self.resource) and bool(self.resource.status.node)
 
     @property
     def _no_restart(self) -> str:
@@ -162,11 +167,6 @@ class JobPresenter(Presenter[Job]):
         if _stored_reason(self.resource) not in START_REFUSALS:
             suggestions = tuple(f"{number}. {text}" for number, text in enumerate(plan.would_fit, 1))
             yield Section("would-fit", "Would fit if", suggestions)
-
-
-def runs_stopped(job: Job) -> bool:
-    """Whether the job still has a node after `rmctl stop`."""
-    return _is_stopped(job) and bool(job.status.node)
 
 
 def _is_stopped(job: Job) -> bool:

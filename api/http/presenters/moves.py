@@ -14,7 +14,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import MOVE_ENDS, Job, MovePhase
 from rmctl.resources.kinds.migration import Migration, MigrationStatus, PhaseTimes, Strategy
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.event import AUDIT, CHRONICLE
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
@@ -70,9 +70,12 @@ def evacuations(tx: Tx, node: str) -> Iterator[DrainPresenter | InterruptionPres
 
 def must_leave(tx: Tx, job: Job) -> Section:
     """What the drain of its node says about a job that is not moving."""
-    drain, key = _running_drain(tx, job.status.node), (people(job.name), job.project)
-    entries = drain.status.jobs if drain else ()
-    rows = ((Link(drain.ref), e.status, e.reason) for e in entries if drain and (e.job_id, e.project) == key)
+    drain = _running_drain(tx, job.status.node)
+    rows = (
+        (Link(drain.ref), entry.status, entry.reason)
+        for entry in (drain.status.jobs if drain else ())
+        if drain and job_ref(entry.job_id, entry.project) == job.ref
+    )
     return Section("must-leave", "Has to leave its node because of", tuple(rows))
 
 

@@ -32,6 +32,7 @@ TRANSIENT_CODES = ("UNKNOWN", "LATER", "THROTTLED")
 
 class NodePresenter(Presenter[Node]):
     kind = "node"
+    charts = ("devices",)
 
     def where(self, tiers: Tiers) -> str:
         spec = self.resource.spec

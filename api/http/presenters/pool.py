@@ -21,6 +21,7 @@ from rmctl.store.db.transaction import Tx
 
 class PoolPresenter(Presenter[Pool]):
     kind = "pool"
+    charts = ("trends",)
 
     def has_subject(self) -> bool:
         return self.ready.reason != "NoNodes" and (self.resource.status.node_count > 0 or self.ready.status != "True")
@@ -80,14 +81,9 @@ class PoolPresenter(Presenter[Pool]):
 
 def _list_pool(tx: Tx, name: str) -> tuple[list[Row], list[Row]]:
     nodes = (node for node in resources.list_all(tx, "node") if node.spec.pool == name)
-    return (
-        [Presenter(node, tx.now).status_row() for node in nodes],
-        [
-            JobPresenter(job, tx.now).status_row()
-            for job in resources.list_pending(tx, "job", name)
-            if isinstance(job, Job)
-        ],
-    )
+    jobs = (job for job in resources.list_pending(tx, "job", name) if isinstance(job, Job))
+    node_rows: list[Row] = [Presenter(node, tx.now).status_row() for node in nodes]
+    return node_rows, [JobPresenter(job, tx.now).status_row() for job in jobs]
 
 
 def _tier_facts(tier: Tier, status: TierStatus | None) -> Iterator[Fact]:

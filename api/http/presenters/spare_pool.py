@@ -36,7 +36,8 @@ class SparePoolPresenter(Presenter[SparePool]):
 
     def explain(self, _tx: Tx, _sources: Sources) -> Findings:
         name, nodes = self.resource.name, self.resource.status.nodes
-        sections = [Section("spares", "Spares", tuple((Link(Ref("node", n.name)), *self._state(n)) for n in nodes))]
+        rows = tuple((Link(Ref("node", node.name)), *self._state(node)) for node in nodes)
+        sections = [Section("spares", "Spares", rows)]
         if stalled := self.holds("Stalled"):
             verb = "describe" if stalled.reason == "NoAccess" else "edit"
             kind = "spare-pool" if stalled.reason == "InvalidShape" else "pool"

@@ -12,20 +12,20 @@ from starlette.routing import Route
 from rmctl.api.http import audit, envelope, messages, presentation, projects, queries
 from rmctl.api.http.large_applies import list_warnings, turn_warnings
 from rmctl.api.http.presentation import show
+from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import deletions, limits, lists, patches, tables, watches, writes
 from rmctl.api.http.resources.references import References, warn_of_lost_volumes
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
-from rmctl.api.http.summary import NO_TIERS, Tiers, fixed_tiers
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.registry import kind_of_plural
 from rmctl.resources.validation import FieldError
-from rmctl.resources.wire import API_VERSION, to_wire
+from rmctl.resources.wire import API_VERSION
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -244,7 +244,7 @@ class ResourceRoutes:
 
 
 def read_tiers(tx: Tx) -> Tiers:
-    return fixed_tiers(map(to_wire, resources.list_all(tx, "pool")))
+    return {pool.name: tier.name for pool in resources.list_all(tx, "pool") if (tier := pool.spec.fixed_tier)}
 
 
 def read_watch(

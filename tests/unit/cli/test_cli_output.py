@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 import pytest
 from freezegun import freeze_time
 
-from rmctl.api.http.summary import sentence
 from tests.support.cli_objects import (
     NO_FIT,
     NOW,
@@ -25,7 +24,8 @@ from tests.support.cli_objects import (
     the_demo,
 )
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.fake_api import Answer, FakeApi, status
+from tests.support.presenting import sentence
 
 Golden = Callable[[str, str], None]
 
@@ -161,6 +161,41 @@ def test_a_server_without_tables_gets_rows_of_the_conditions(fleet: FakeApi, rmc
         assert row.endswith("  3 nodes, 4 of 12 vcpu claimed, 1 job waits")
     described = rmctl("describe", "pool/local").out.splitlines()
     assert described[0] == "pool/local: 3 nodes, 4 of 12 vcpu claimed, 1 job waits"
+
+
+@pytest.mark.parametrize(
+    "why", [Answer({"sentence": "", "sections": [], "next": ["rmctl x"]}), status(404, "NotFound", "")]
+)
+def test_describe_prints_the_generic_parts_if_the_server_sends_no_report(
+    fleet: FakeApi, rmctl: Rmctl, why: Answer
+) -> None:
+    fleet.on("GET jobs/hello.primary.web/why", why)
+    expected = """\
+job/hello/primary/web runs on node-a, ready for 34s.
+
+Generation  1, observed 1
+Conditions
+  Ready  True  Running  30s  runs on node-a
+Owner       bundle/hello
+Next: rmctl why job/hello/primary/web
+"""
+    assert rmctl("describe", "job/hello/primary/web") == (0, expected, "")
+
+
+def test_describe_and_why_suggest_the_same_commands(fleet: FakeApi, rmctl: Rmctl) -> None:
+    fleet.lists("jobs", a_crashing_job())
+    steps = {rmctl(verb, "job/weather/primary/encode").out.partition("Next: ")[2] for verb in ("why", "describe")}
+    assert steps == {"rmctl logs weather/primary/encode --previous\n      rmctl restart bundle/weather\n"}
+
+
+def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: Rmctl) -> None:
+    fleet.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
+    fleet.on("GET runs", Answer({"items": []}))
+    fleet.lists("volumes", an_object("volume", "a", ("True", "Mounted"), spec={"node": "node-a"}, phase="bound"))
+    assert rmctl("describe", "volume/a").out.splitlines()[2:4] == [
+        "Generation  1, observed 1  Node  node-a",
+        "Phase       bound",
+    ]
 
 
 def test_records_and_events(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:

@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 import pytest
 from freezegun import freeze_time
 
-from rmctl.api.http.summary import sentence, summarize
 from tests.support.cli_moves import ORDER, a_drain, a_migration, a_moving_job, an_interruption, moves_under_way
 from tests.support.cli_objects import NOW, a_node, ago, all_kinds, the_demo
 from tests.support.cli_runs import Rmctl
 from tests.support.fake_api import Answer, FakeApi
+from tests.support.presenting import sentence, summarize
 
 Golden = Callable[[str, str], None]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from freezegun import freeze_time
 
-from rmctl.api.http.summary import summarize
 from tests.support.cli_objects import NOW, a_node, ago, an_object
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi
+from tests.support.presenting import summarize
 
 SPEC = {
     "pool": "tv",

@@ -49,7 +49,7 @@ def test_ready_of_an_older_generation_is_shown_as_ready_by_nobody(changed) -> No
             {
                 "rmctl get": wire.ready(document).status,
                 "rmctl wait": bool(goal.reached(document)),
-                "pages and tables": summary.ready(document).status,
+                "pages and tables": summary.presenter_of(document, 0.0).ready.status,
                 "why of its owner": present(resource, 0.0).status_row()[1],
             }
         )

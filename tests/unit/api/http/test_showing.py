@@ -1,14 +1,20 @@
 """What a glance at a resource tells: the columns of a table, durations, log tails, openapi."""
 
 from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from rmctl.api.http.openapi.v3 import document
+from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.resources.logs import MISSING, new_output
 from rmctl.api.http.resources.tables import accepts_table
-from rmctl.api.http.summary import fixed_tiers, sentence, summarize
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.registry import KINDS
+from rmctl.store import resources
+from rmctl.store.store import Store
+from tests.support.builders import POOL, a_pool
 from tests.support.cli_objects import (
     NOW,
     ONE_JOB,
@@ -21,6 +27,8 @@ from tests.support.cli_objects import (
     an_object,
     the_demo,
 )
+from tests.support.fake_environment import Clocked
+from tests.support.presenting import sentence, summarize
 
 TIERS = the_demo()["pools"][0]["spec"]
 SAMPLES = [
@@ -66,15 +74,36 @@ SAMPLES = [
 
 def test_the_line_and_the_sentence_about_each_resource(golden: Callable[[str, str], None]) -> None:
     """As `get` and kubectl print the one in columns, and `describe`, `why` and the web page the other."""
-    tiers = fixed_tiers(the_demo()["pools"])
+    tiers = {"local": "local"}
     lines = (f"{' | '.join(summarize(one, now=NOW, tiers=tiers))}\n{sentence(one, now=NOW)}\n" for one in SAMPLES)
     golden("cli/summaries.txt", "\n".join(lines))
 
 
-def test_a_registered_node_is_in_the_fixed_tier_of_its_pool() -> None:
-    tier = {"name": "rack", "scaleOut": "fixed"}
-    pools = [an_object("pool", "local", ("True", "HasCapacity"), spec={"tiers": [{"name": "cloud"}, tier]})]
-    assert summarize(a_node("node-a", 1, 1), tiers=fixed_tiers(pools)).where == "rack, zone-a"
+def test_a_registered_node_is_in_the_fixed_tier_of_its_pool(tmp_path: Path) -> None:
+    cloud = {"name": "cloud", "kind": "aws", "scaleOut": "elastic"}
+    rack = {"name": "rack", "kind": "local-servers", "scaleOut": "fixed"}
+    with closing(Store.open(tmp_path, Clocked(), WATCHES)) as store:
+        store.write(lambda tx: resources.create(tx, POOL, a_pool(tiers=[cloud, rack])))
+        with store.read() as tx:
+            assert summarize(a_node("node-a", 1, 1), tiers=read_tiers(tx)).where == "rack, zone-a"
+
+
+def test_a_document_that_does_not_fit_its_models_still_gets_a_row() -> None:
+    job = a_running_job("x/primary/y", "node-a", 7, fieldOfAnotherRelease=1)
+    assert summarize(job, now=NOW) == ("True", "Running", "-", "runs on node-a")
+
+
+@pytest.mark.parametrize(
+    ("document", "expected"),
+    [
+        (a_job("x/primary/y", ("False", "Stopping", "winds down")), "job/x/primary/y winds down."),
+        (a_job("x/primary/y", ("False", "DataLost", "is gone")), "job/x/primary/y: is gone."),
+        (an_object("note", "n", ("True", "Written", "is written")), "note/n: is written."),
+        (an_object("note", "n", ("False", "Paused", "rests")), "note/n rests."),
+    ],
+)
+def test_the_reason_and_not_the_wording_decides_how_a_message_joins_the_name(document, expected: str) -> None:
+    assert sentence(document, now=NOW) == expected
 
 
 def test_a_deletion_that_waits_says_what_for() -> None:

@@ -1,0 +1,64 @@
+"""Only presenters know how a kind is shown: the renderers have no table and no branch by kind."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rmctl.resources.names import BUILT_IN_KINDS
+from tests.architecture.tree import ROOT, modules, parsed, shown
+
+RENDERERS = [
+    *modules("cli/views"),
+    *(ROOT / name for name in ("cli/commands/get.py", "cli/commands/describe.py", "api/http/pages/detail.py")),
+]
+KINDS = {kind.name for kind in BUILT_IN_KINDS}
+CONSTANTS = {name.upper().replace("-", "_") for name in KINDS}
+KIND_MODULES = tuple(
+    f"{package}.{name.replace('-', '_')}"
+    for package in ("rmctl.resources.kinds", "rmctl.api.http.presenters")
+    for name in KINDS
+)
+
+
+def kind_dependencies(tree: ast.AST) -> Iterator[str]:
+    """Imports of a kind's model, presenter or constant, and comparisons, cases and tables with a kind's name."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.ImportFrom(module, names) if module in KIND_MODULES or CONSTANTS & {n.name for n in names}:
+                yield ast.unparse(node)
+            case ast.Compare(left, _, others) if any(map(names_kind, (left, *others))):
+                yield ast.unparse(node)
+            case ast.MatchValue(value) if names_kind(value):
+                yield ast.unparse(node)
+            case ast.Dict(keys) if any(map(names_kind, keys)):
+                yield ast.unparse(node)
+
+
+def names_kind(node: ast.expr | None) -> bool:
+    if isinstance(node, ast.Tuple | ast.List | ast.Set):
+        return any(map(names_kind, node.elts))
+    return isinstance(node, ast.Constant) and node.value in KINDS
+
+
+@pytest.mark.parametrize("path", RENDERERS, ids=shown)
+def test_a_renderer_has_no_table_or_branch_by_kind(path: Path) -> None:
+    assert list(kind_dependencies(parsed(path))) == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'document["kind"] == "node"',
+        'kind in ("drain", "migration")',
+        'BY_KIND = {"job": of_job}',
+        'match kind, reason:\n    case "drain", _: pass',
+        "from rmctl.resources.kinds.pool import Pool",
+        "from rmctl.cli.client.kinds import NODE",
+    ],
+)
+def test_each_way_to_depend_on_a_kind_is_detected(source: str) -> None:
+    assert len(list(kind_dependencies(ast.parse(source)))) == 1
