@@ -20,7 +20,7 @@ from rmctl.store.errors import ReadOnly
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
-from tests.support.clocks import Clocked
+from tests.support.fake_environment import Clocked
 
 POOLS = (Ref("pool", "a"), Ref("pool", "b"))
 NODE = Ref("node", "n")
