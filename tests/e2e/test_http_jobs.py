@@ -274,6 +274,7 @@ def test_why_a_bundle_is_not_ready_points_at_its_job(served):
     settle(served, phase="pending", conditions=(waits,))
     why = served.get("namespaces/default/bundles/ch-1/why")
     assert why["sections"][0] == {
+        "id": "children",
         "title": "Jobs",
         "rows": [["job/ch-1/primary/web", "False", "NoFit", "waits for a place"]],
     }
