@@ -16,6 +16,7 @@ from rmctl.api.agents.reports import AgentFacts, Welcomed
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
+from rmctl.controllers.manager import Manager
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.planning.preview import explain
 from rmctl.controllers.providers.agent_commands import Command, StartJob, StopJob
@@ -25,7 +26,6 @@ from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, TIER_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime.manager import Manager
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document

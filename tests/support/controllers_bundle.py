@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
+from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.bundle.view import BundleView, Domain, Neighbours
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
@@ -45,7 +46,7 @@ class BundleStage:
         return self
 
     def decide(self) -> Decision:
-        jobs = tuple(self.jobs[name] for name in sorted(self.jobs))
+        jobs = tuple(summarized(self.jobs[name]) for name in sorted(self.jobs))
         view = BundleView(jobs, self.templates, self.domains, self.neighbours)
         return BundleController().decide(self.bundle, view, Facts(now=self.now))
 

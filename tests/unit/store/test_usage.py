@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from sqlalchemy import insert
 
+from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.names import Ref
@@ -107,5 +108,5 @@ def test_old_rows_are_dropped(books):
 
 
 def test_housekeeping_keeps_the_record(books):
-    Housekeeping(books.store, Clocked(MIDNIGHT), Retention()).run_due()
+    Housekeeping(books.store, Clocked(MIDNIGHT), Retention(), CHORES).run_due()
     assert books.read(usage.peaks, 3600, 1) == {"p": [Room(8000, 0)]}
