@@ -307,7 +307,7 @@ def test_a_gang_of_none_is_sent_as_it_was_asked(api: FakeApi, rmctl: Rmctl) -> N
 
 def test_only_a_reservation_whose_time_is_over_is_left_out(api: FakeApi, rmctl: Rmctl) -> None:
     claims = [{"node": "node-a"}, {"node": "node-b"}, {"node": "node-a"}]
-    fields = {"spec": {"pool": "local"}, "phase": "active", "allocations": claims}
+    fields = {"spec": {"pool": "local", "wholeNode": True}, "phase": "active", "allocations": claims}
     active = an_object("reservation", "now", ("True", "Active", "is active"), **fields)
     expired = an_object("reservation", "gone", ("True", "Expired", "its time is over"), phase="expired")
     api.lists("reservations", active, expired)
