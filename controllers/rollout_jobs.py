@@ -16,7 +16,7 @@ from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProgress
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import ExitCause, signal_name
+from rmctl.resources.records.exits import ExitCause, exit_status
 
 MAX_NAMED = 3
 FAILURE_CAUSES: frozenset[ExitCause] = frozenset({"exited", "probeFailed", "outOfMemory", "shimLost"})
@@ -106,8 +106,7 @@ def _describe_exit(last: LastExit) -> str:
     """`exit 3 after 25ms`"""
     if last.cause != "exited" or (last.code is None and last.signal is None):
         return last.reason or "failed"
-    code = signal_name(last.signal) if last.signal is not None else f"exit {last.code}"
-    return f"{code} after {format_duration(last.ran_seconds)}"
+    return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
 
 
 def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:

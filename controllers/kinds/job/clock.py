@@ -21,6 +21,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import exit_status
 
 KEPT_RUNS = 10
 WRONG_CLOCK_SECONDS = 86_400.0
@@ -214,7 +215,7 @@ def _cause(status: JobStatus, run: Run) -> str:
     last = status.last_exit
     if run.outcome == "missed" or last is None or run.ended_at != last.at:
         return run.detail
-    return last.reason if last.code is None and last.signal is None else messages.exit_status(last.code, last.signal)
+    return last.reason if last.code is None and last.signal is None else exit_status(last.code, last.signal)
 
 
 def _with_exit(run: Run, builder: DecisionBuilder) -> Run:

@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import AddNode, FreeSlot, Release, Reserve, TakeSlot, Vacant
-from rmctl.controllers.kinds.job import instances, messages
+from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
 from rmctl.controllers.kinds.job.recovery import (
     HOUR,
@@ -27,6 +27,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.machine import NewMachine
 from rmctl.store.resource_rows import changed
 
@@ -195,7 +196,7 @@ def _crash_looping(status: JobStatus, ready: Condition) -> Condition | None:
     if status.consecutive_failures < 2:
         return None
     last = status.last_exit
-    exit_ = "" if last is None else f", the last: {messages.exit_status(last.code, last.signal)}"
+    exit_ = "" if last is None else f", the last: {exit_status(last.code, last.signal)}"
     looping = ready.status != "True"
     reason = "RepeatedExit" if looping else "Running"
     return condition("CrashLooping", looping, reason, f"{status.consecutive_failures} failures in a row{exit_}")

@@ -7,13 +7,13 @@ then the command that helps. It states instants, never ages, which would be wron
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.names import job_key
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.exits import signal_name
+from rmctl.resources.records.exits import exit_status
 
 RECOVERING = "recovering from this node"
 """Why the placer avoids the node on which a job has just failed."""
@@ -76,13 +76,6 @@ def restart_limit_reached(cause: str, allowed: int, restarts: tuple[float, ...])
     return Verdict("RestartCeiling", f"{cause}; {used}")
 
 
-def exit_status(code: int | None, signal_number: int | None) -> str:
-    """`exit 3`, `SIGKILL`, or that nothing is known."""
-    if signal_number is not None:
-        return signal_name(signal_number)
-    return "exit status unknown" if code is None else f"exit {code}"
-
-
 def exit_and_cause(row: Instance) -> str:
     """`exit 3`, and why the agent stopped the instance, if it did."""
     status = exit_status(row.code, row.signal)
@@ -101,11 +94,6 @@ def display_name(job: Job) -> str:
     """`ch-1/primary/encode`"""
     key = job_key(job.name)
     return job.name if key is None else key.people
-
-
-def utc_time(at: float) -> str:
-    """`14:02:47Z`"""
-    return datetime.fromtimestamp(int(at), UTC).strftime("%H:%M:%SZ")
 
 
 def files_refused(job: Job, error: str | None) -> str:

@@ -21,12 +21,12 @@ from rmctl.controllers.kinds.job.instances import (
     start_of,
     unconfirmed_starts,
 )
-from rmctl.controllers.kinds.job.messages import utc_time
 from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import utc_time
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
