@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
-from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NodeStatus
-from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 
 RETAINED = "Retained"
@@ -24,32 +21,22 @@ def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) 
     return () if in_use or node.spec.provider == "agent" or node.is_spare else reader.jobs_with_volumes_on(node.name)
 
 
-def report(decision: Decision, node: Node, jobs: Sequence[Job]) -> Decision:
-    """Add the node's condition. `jobs` are those that keep its instance past the idle time.
-
-    The message names no job, since it is visible to every project.
-    """
-    status = decision.status
-    assert isinstance(status, NodeStatus)
-    if jobs:
-        message = (
-            f"is idle, but is not terminated: it holds the volumes of {counted(len(jobs), 'job')}. "
-            f"`rmctl why node/{node.name}` says how to release it"
-        )
-        conditions = (*status.conditions, condition(RETAINED, True, "Volumes", message))
-        decision = replace(decision, status=status.model_copy(update={"conditions": conditions}))
-    if bool(jobs) == _is_retained(node):
-        return decision
-    return replace(decision, wake=(*decision.wake, Ref("pool", node.spec.pool)))
+def node_condition(node: Node, jobs: Sequence[Job]) -> Condition:
+    """The message names no job, since it is visible to every project."""
+    message = (
+        f"is idle, but is not terminated: it holds the volumes of {counted(len(jobs), 'job')}. "
+        f"`rmctl why node/{node.name}` says how to release it"
+    )
+    return condition(RETAINED, True, "Volumes", message)
 
 
 def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:
-    names = sorted(node.name for node in nodes if _is_retained(node))
+    names = sorted(node.name for node in nodes if is_retained(node.status))
     if names:
         listed = ", ".join(names[:MAX_NAMED_NODES]) + (", …" if len(names) > MAX_NAMED_NODES else "")
         message = f"volumes are keeping {counted(len(names), 'idle instance')} past idleSeconds: {listed}"
         yield condition(RETAINED, True, "Volumes", f"{message}. See `rmctl why node/{names[0]}`")
 
 
-def _is_retained(node: Node) -> bool:
-    return find(node.status.conditions, RETAINED) is not None
+def is_retained(status: NodeStatus) -> bool:
+    return find(status.conditions, RETAINED) is not None

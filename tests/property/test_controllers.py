@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rmctl.controllers.fleet.changes import Block
-from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.kinds.node.controller import NodeController
+from rmctl.controllers.kinds.node.view import NodeView
 from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus, NoSchedule

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import ClassVar
 
 from rmctl.controllers import kept_volumes
@@ -13,77 +12,35 @@ from rmctl.controllers.kinds.node import (
     backoff,
     capacity,
     health,
-    idleness,
     images,
-    interrupted,
     launch,
     lifecycle,
     machine,
     schedulable,
     termination,
 )
+from rmctl.controllers.kinds.node.decision import DecisionBuilder
+from rmctl.controllers.kinds.node.view import NodeView, observe
 from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
+from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import counted
-from rmctl.controllers.node_loss import Silence
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.service_nodes import is_there, selects
-from rmctl.controllers.supply import NO_SUPPLY, Supply
 from rmctl.controllers.warmth import warmth
-from rmctl.resources.conditions import condition, find
+from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.interruption import Interruption
-from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, NoSchedule, SpareStatus
-from rmctl.resources.kinds.node_service import PROJECT, SERVICES_FINALIZER, NodeService, job_name_on
-from rmctl.resources.kinds.pool import Health, Pool
+from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, SpareStatus
+from rmctl.resources.kinds.node_service import SERVICES_FINALIZER
+from rmctl.resources.kinds.pool import Health
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
+from rmctl.store.resource_rows import changed
 
-ALONE = Silence(1, ())
-
-
-@dataclass(frozen=True)
-class NodeView:
-    """The data that a pass over a node reads."""
-
-    facts: NodeFacts | None = None
-    allocations: Sequence[Allocation] = ()
-    pool: Pool | None = None
-    silence: Silence = ALONE
-    """How many other nodes of the pool are silent too; only counted if this one is."""
-    server_started_at: float = 0.0
-    """No silence is counted from before this instant."""
-    blocks: Sequence[NoSchedule] = ()
-    health: health.HealthReport = health.NOTHING
-    single_use: Sequence[str] = ()
-    """Jobs on this node with `singleUse`: the machine is terminated after them."""
-    devices: Sequence[Device] = ()
-    """The devices as placement has them."""
-    effects: Mapping[str, EffectRecord] = field(default_factory=dict)
-    """The orders for its machine, if this server starts it, and the pulls of images."""
-    images: Collection[str] = ()
-    """The images that it should hold as a spare."""
-    agents: str = ""
-    """The address to which the agents of new machines connect."""
-    region: str = ""
-    """Where its machine is started if the node names no region."""
-    supply: Supply = NO_SUPPLY
-    """Only read until the agent of a launched instance connects."""
-    kept_seconds: float = 3600.0
-    """How long the machine of a lost node is kept: it may come back."""
-    drain: Drain | None = None
-    interruption: Interruption | None = None
-    services: Mapping[str, NodeService] = field(default_factory=dict)
-    """The node services by the name of the job that each has or could have here."""
-    service_jobs: Collection[str] = ()
-    """Those of these jobs that exist."""
-    volume_jobs: Sequence[Job] = ()
-    """The jobs whose volumes keep its instance from being terminated as idle."""
+Step = Callable[[DecisionBuilder], DecisionBuilder]
 
 
 class NodeController:
@@ -91,203 +48,231 @@ class NodeController:
     places: ClassVar[bool] = False
 
     def observe(self, resource: Node, reader: FleetReader) -> NodeView:
-        pool = reader.find(Ref("pool", resource.spec.pool))
-        facts = reader.facts(resource.name)
-        silence = ALONE
-        if facts is not None and lifecycle.is_silent(facts, None if pool is None else pool.spec, reader):
-            silence = reader.silence_around(resource)
-        allocations = tuple(reader.allocations(node=resource.name))
-        rules = pool.spec.health if isinstance(pool, Pool) else Health()
-        drain = reader.find(Ref("drain", resource.name))
-        services = {job_name_on(one.name, resource.name): one for one in reader.node_services()}
-        is_launching = machine.is_ordered(resource) and facts is None
-        return NodeView(
-            facts=facts,
-            allocations=allocations,
-            devices=reader.devices(resource.name),
-            pool=pool if isinstance(pool, Pool) else None,
-            silence=silence,
-            server_started_at=reader.server_started_at,
-            blocks=tuple(reader.blocks(resource.name)),
-            health=health.observe(resource, rules, reader),
-            single_use=lifecycle.single_use_jobs(allocations, reader),
-            effects={one.key: one for one in reader.effects(resource.uid)} if _has_effects(resource) else {},
-            images=() if resource.spec.spare is None else reader.images_of(resource.spec.spare.warm_for),
-            agents=reader.scheduling().agents,
-            region=reader.scheduling().regions.get(resource.spec.provider, ""),
-            supply=Supply.of(reader, resource.spec.pool) if is_launching else NO_SUPPLY,
-            kept_seconds=reader.scheduling().keep_lost_seconds,
-            drain=drain if isinstance(drain, Drain) else None,
-            interruption=interrupted.find_interruption(resource, reader),
-            services=services,
-            service_jobs=[name for name in services if reader.find(Ref("job", name, PROJECT)) is not None],
-            volume_jobs=kept_volumes.observe(resource, allocations, reader),
-        )
+        return observe(resource, reader)
 
     def decide(self, resource: Node, view: NodeView, facts: Facts) -> Decision:
-        node = resource
-        claims = tuple(claim for claim in view.allocations if not claim.service)
-        rules = None if view.pool is None else view.pool.spec
-        life = lifecycle.assess_liveness(
-            node, view.facts, rules, view.silence, started=view.server_started_at, now=facts.now
-        )
-        terminated_at = machine.terminated_at(view.effects)
-        life = lifecycle.give_up(node, life, facts.now, terminated_at=terminated_at, occupied=bool(view.allocations))
-        awaited = None
-        if machine.is_ordered(node) and view.facts is None:
-            awaited = launch.assess(node, _launch_view(view), facts.now)
-            life = lifecycle.Liveness(awaited.phase, next_check=awaited.next_check)
-        health_rules = Health() if rules is None else rules.health
-        state = health.assess_health(node, view.health, health_rules, facts.now)
-        single_use_job = lifecycle.single_use_job(node, view.single_use)
-        reclaimed = view.interruption is not None or machine.is_refused(view.effects)
-        terminate = (
-            lifecycle.termination_request(node, single_use_job, claims, facts.now)
-            or lifecycle.drained_request(node, view.drain, claims, facts.now)
-            or (None if awaited is None else awaited.terminate)
-            or termination.after_loss(node, life.lost_at, claims, view.kept_seconds, facts.now, reclaimed=reclaimed)
-            or termination.after_deletion(node, facts.now)
-        )
-        ends_jobs = view.drain is not None and view.drain.ends_jobs(facts.now)
-        waits_for_jobs = bool(claims) and (terminate is not None or life.phase == "terminated")
-        if waits_for_jobs and not ends_jobs:
+        builder = DecisionBuilder(resource, view, facts.now)
+        for step in STEPS:
+            builder = step(builder)
+        return builder.decision()
+
+
+def follow_launch(builder: DecisionBuilder) -> DecisionBuilder:
+    """Launch the node's instance if it needs one, and wait for its agent to connect."""
+    node, view, status = builder.node, builder.view, builder.node.status.machine
+    if machine.is_ordered(node) and view.facts is None:
+        pending = launch.assess(node, _launch_view(view), builder.now)
+        builder, status = changed(builder, launch=pending), pending.status
+        builder = builder.adding(changes=map(Avoid, pending.backoffs), effects=pending.effects, cancel=pending.cancel)
+    return builder.with_status(
+        provider_id=machine.provider_id(view.effects) or node.status.provider_id,
+        machine=machine.with_trouble(node, status, view.effects),
+        instance_type=node.spec.instance_type,
+        zone=_zone(node, view.facts),
+    )
+
+
+def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
+    """Set the phase."""
+    node, view, now = builder.node, builder.view, builder.now
+    if builder.launch is not None:
+        life = lifecycle.Liveness(builder.launch.phase, next_check=builder.launch.next_check)
+    else:
+        started, terminated_at = view.server_started_at, machine.terminated_at(view.effects)
+        life = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
+        life = lifecycle.give_up(node, life, now, terminated_at=terminated_at, occupied=bool(view.allocations))
+    builder = changed(builder, life=life).adding(events=_phase_events(node, life)).requeue_at(life.next_check)
+    return builder.with_status(
+        phase=life.phase, silent_since=life.silent_since, lost_at=life.lost_at, given_up=life.given_up
+    )
+
+
+def copy_inventory(builder: DecisionBuilder) -> DecisionBuilder:
+    facts = builder.view.facts
+    if facts is None:
+        return builder
+    inventory = facts.inventory
+    return builder.with_status(
+        address=inventory.address or None,
+        agent_version=inventory.agent_version or None,
+        boot_id=facts.boot_id or None,
+        machine_id=inventory.machine_id or None,
+        nics=tuple(
+            NicStatus(name=nic.name, addresses=nic.addresses, speed_mbit=nic.speed_mbit) for nic in inventory.nics
+        ),
+        images=tuple(sorted(inventory.images)),
+        capabilities=tuple(sorted(inventory.capabilities)),
+    )
+
+
+def check_health(builder: DecisionBuilder) -> DecisionBuilder:
+    node, pool = builder.node, builder.view.pool_spec
+    rules = Health() if pool is None else pool.health
+    state = health.assess_health(node, builder.view.health, rules, builder.now)
+    if state.unhealthy is not None and node.status.unhealthy is None:
+        builder = builder.adding(events=(Event("NodeUnhealthy", state.unhealthy.message, "Warning"),))
+    if state.unhealthy is None and node.status.unhealthy is not None:
+        builder = builder.adding(events=(Event("NodeHealthy", "takes jobs again"),))
+    builder = builder.with_status(
+        rejections=state.rejections, unhealthy=state.unhealthy, healthy_since=state.healthy_since
+    )
+    return builder.reporting(health.unhealthy_condition(node, state, rules)).requeue_at(state.next_check)
+
+
+def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
+    """Offer the node's capacity and healthy devices to the ledger, and add up the claims on them."""
+    node, view, now, claims = builder.node, builder.view, builder.now, builder.view.allocations
+    devices, recovering, next_check = capacity.devices_for_placement(
+        view.facts, view.devices, node.status, view.pool_spec, now
+    )
+    report = health.devices_condition(node, devices, recovering)
+    builder = builder.with_status(
+        capacity=capacity.amounts(node.spec, view.facts, claims, now, machine.shape_of(node, view.pool_spec)),
+        gpus=capacity.gpus(devices, claims, now),
+        devices_well_since=recovering,
+        ports=tuple(sorted({port for claim in claims for port in claim.ports})),
+        jobs=_job_names(claims),
+    ).adding(
+        changes=(*map(Avoid, _avoided(node, view, devices, now)), *capacity.rooms(node, view.facts, devices)),
+        events=_device_events(node, report),
+    )
+    return builder.reporting(report).requeue_at(next_check, capacity.next_booking_change(claims, now))
+
+
+def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
+    """Set `status.terminate` for the first reason that applies, once the jobs have left or a drain ends them."""
+    node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
+    single_use = termination.single_use_job(node, view.single_use)
+    reclaimed = view.interruption is not None or machine.is_refused(view.effects)
+    after_loss = termination.after_loss(node, builder.life.lost_at, claims, view.kept_seconds, now, reclaimed=reclaimed)
+    terminate = (
+        termination.after_single_use(node, single_use, claims, now)
+        or termination.after_drain(node, view.drain, claims, now)
+        or (None if builder.launch is None else builder.launch.terminate)
+        or after_loss
+        or termination.after_deletion(node, now)
+    )
+    if claims and (terminate is not None or builder.life.phase == "terminated"):
+        builder = builder.requeue_at(now + termination.JOB_CHECK_SECONDS)
+        if not _drain_ends_jobs(builder):
             terminate = node.status.terminate
-        provider_id = machine.provider_id(view.effects) or node.status.provider_id
-        taken = bool(claims) or terminate is not None or idleness.is_held_by(view.drain, view.blocks)
-        idle_since = idleness.idle_since(node, facts.now, unused=life.phase == "running" and not taken)
-        idle_until = idleness.expires_at(node, rules, idle_since)
-        idle = idle_until is not None and facts.now >= idle_until
-        kept_until = life.lost_at + view.kept_seconds if life.lost_at and machine.is_ordered(node) else None
-        reasons = schedulable.unschedulable_reasons(
-            node,
-            view.facts,
-            life,
-            unhealthy=state.unhealthy is not None,
-            terminating=terminate is not None or node.deleting,
-            late=awaited is not None and bool(awaited.status.problem),
-        )
-        rows = schedulable.no_schedule_rows(node, reasons, view.blocks, facts.now)
-        spare = _spare(node, view)
-        is_spare = spare is not None and not spare.consumed and terminate is None and not node.deleting
-        held = () if view.facts is None else view.facts.inventory.images
-        prefetch = images.assess(
-            node.name, view.images if is_spare else (), held, view.effects, facts.now, running=life.phase == "running"
-        )
-        booking_change = capacity.next_booking_change(view.allocations, facts.now)
-        devices, recovering, device_check = capacity.devices_for_placement(
-            view.facts, view.devices, node.status, rules, facts.now
-        )
-        status = NodeStatus(
-            observed_generation=node.generation,
-            phase=life.phase,
-            provider_id=provider_id,
-            machine=machine.with_trouble(
-                node, node.status.machine if awaited is None else awaited.status, view.effects
-            ),
-            idle_since=idle_since,
-            address=None if view.facts is None else view.facts.inventory.address or None,
-            zone=_zone(node, view.facts),
-            instance_type=node.spec.instance_type,
-            agent_version=None if view.facts is None else view.facts.inventory.agent_version or None,
-            boot_id=None if view.facts is None else view.facts.boot_id or None,
-            machine_id=None if view.facts is None else view.facts.inventory.machine_id or None,
-            nics=_nics(view.facts),
-            capacity=capacity.amounts(
-                node.spec, view.facts, view.allocations, facts.now, machine.shape_of(node, rules)
-            ),
-            gpus=capacity.gpus(devices, view.allocations, facts.now),
-            devices_well_since=recovering,
-            ports=tuple(sorted({port for a in view.allocations for port in a.ports})),
-            images=tuple(sorted(held)),
-            capabilities=() if view.facts is None else tuple(sorted(view.facts.inventory.capabilities)),
-            jobs=_jobs(view.allocations),
-            no_schedule=rows,
-            rejections=state.rejections,
-            unhealthy=state.unhealthy,
-            healthy_since=state.healthy_since,
-            spare=spare,
-            single_use=single_use_job,
-            terminate=terminate,
-            released=lifecycle.is_released(node, view.drain, view.blocks),
-            silent_since=life.silent_since,
-            lost_at=life.lost_at,
-            given_up=life.given_up,
-        )
-        ready = lifecycle.ready_condition(node, life, view.silence, view.facts)
-        if awaited is not None:
-            ready = awaited.ready
-        devices_state = health.devices_condition(node, devices, recovering)
-        if ready.status == "True":
-            problem = f"; {devices_state.message}" if devices_state and devices_state.status == "True" else ""
-            ready = condition("Ready", True, "Connected", f"is connected, {_claimed(status)}{problem}")
-        conditions = (
-            ready,
-            schedulable.schedulable_condition(node, rows, status.capacity),
-            health.unhealthy_condition(node, state, health_rules),
-            devices_state,
-            interrupted.interrupted_condition(node, view.interruption),
-            prefetch.condition,
-        )
-        status = status.model_copy(update={"conditions": tuple(found for found in conditions if found is not None)})
-        rebooked = _reservations_of_failed_devices(node, devices, view.allocations)
-        changed = (
-            life.phase != node.status.phase
-            or life.given_up != node.status.given_up
-            or (status.machine, status.zone) != (node.status.machine, node.status.zone)
-            or (terminate != node.status.terminate and (bool(claims) or view.interruption is not None))
-            or (terminated_at is not None and bool(view.allocations))
-        )
-        gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
-        ended = gone and (terminate is not None or life.phase == "terminated")
-        decision = Decision(
-            status,
-            changes=(
-                *map(Avoid, _avoided(node, view, devices, facts.now) if awaited is None else awaited.backoffs),
-                *capacity.rooms(node, view.facts, devices),
-                *schedulable.block_changes(reasons, view.blocks, node.name),
-                *termination.drains(node, view.drain, claims, idle=idle and not view.volume_jobs),
-            ),
-            guards=(Vacant(node.name),) if (terminate != node.status.terminate and not ends_jobs) or ended else (),
-            effects=(
-                *(() if awaited is None else awaited.effects),
-                *termination.effects(node, terminate, provider_id, view.effects),
-                *prefetch.effects,
-            ),
-            cancel=(*(() if awaited is None else awaited.cancel), *prefetch.cancel),
-            finalizers=() if ended else _finalizers(node, view.allocations),
-            remove=ended,
-            events=(
-                *_phase_events(node, life),
-                *_status_events(node, status),
-                *images.events(node, prefetch.condition),
-            ),
-            wake=(
-                *(_wake(node, view.allocations) if changed else _pool_of(node, status)),
-                *rebooked,
-                *_services_of(node, status, view),
-                *_spare_pool_of(node, status),
-                *_drain_of(node, view.drain, status),
-                *((view.interruption.ref,) if changed and view.interruption is not None else ()),
-            ),
-            requeue_after=_seconds_until_first(
-                (
-                    life.next_check,
-                    state.next_check,
-                    device_check,
-                    booking_change,
-                    prefetch.next_check,
-                    *(at for at in (idle_until, kept_until) if at is not None and at > facts.now),
-                    facts.now + termination.JOB_CHECK_SECONDS if waits_for_jobs else None,
-                ),
-                facts.now,
-            ),
-        )
-        return kept_volumes.report(decision, node, view.volume_jobs if idle else ())
+    ended_by_provider = ENDED_ANNOTATION in node.annotations or (reclaimed and terminate is after_loss)
+    if terminate is not None and node.status.terminate is None and not ended_by_provider:
+        builder = builder.adding(events=(Event("NodeTerminated", f"termination requested: {terminate.reason}"),))
+    return builder.with_status(single_use=single_use, terminate=terminate)
+
+
+def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
+    """Carry out the termination, and remove the node once its instance is gone. Both fail if a job has arrived."""
+    node, view, status = builder.node, builder.view, builder.status
+    if machine.is_ordered(node) and status.lost_at and status.lost_at + view.kept_seconds > builder.now:
+        builder = builder.requeue_at(status.lost_at + view.kept_seconds)
+    gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
+    ended = gone and (status.terminate is not None or status.phase == "terminated")
+    begins = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
+    return changed(
+        builder.adding(effects=termination.effects(node, status.terminate, status.provider_id, view.effects)),
+        guards=(Vacant(node.name),) if begins or ended else (),
+        finalizers=() if ended else _finalizers(node, view.allocations),
+        remove=ended,
+    )
+
+
+def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
+    node, view, status = builder.node, builder.view, builder.status
+    reasons = schedulable.unschedulable_reasons(
+        node,
+        view.facts,
+        builder.life,
+        unhealthy=status.unhealthy is not None,
+        terminating=status.terminate is not None or node.deleting,
+        late=builder.launch is not None and bool(builder.launch.status.problem),
+    )
+    rows = schedulable.no_schedule_rows(node, reasons, view.blocks, builder.now)
+    released = termination.is_released(node, view.drain, view.blocks)
+    if released and not node.status.released:
+        builder = builder.adding(events=(Event("NodeReleased", "is empty and kept: it registered itself"),))
+    builder = builder.adding(changes=schedulable.block_changes(reasons, view.blocks, node.name))
+    report = schedulable.schedulable_condition(node, rows, status.capacity)
+    return builder.with_status(no_schedule=rows, released=released).reporting(report)
+
+
+def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
+    """Drain a node that is deleted, or whose instance has been idle for too long and holds no volumes."""
+    node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
+    taken = bool(claims) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
+    since = termination.idle_since(node, now, unused=builder.life.phase == "running" and not taken)
+    until = termination.idle_until(node, view.pool_spec, since)
+    expired = until is not None and now >= until
+    if expired and view.volume_jobs:
+        builder = builder.reporting(kept_volumes.node_condition(node, view.volume_jobs))
+    drains = termination.drains(node, view.drain, claims, idle=expired and not view.volume_jobs)
+    return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
+
+
+def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
+    """Pull the images that an unused spare should hold, and cancel the pulls of any other node."""
+    node, view, held = builder.node, builder.view, builder.status.images
+    wanted: Collection[str] = ()
+    if node.spec.spare is not None:
+        known = node.status.spare
+        consumed = bool(view.claims) or (known is not None and known.consumed)
+        spare = SpareStatus(consumed=consumed, warmth=0 if view.facts is None else warmth(held, view.images))
+        builder = builder.with_status(spare=spare)
+        wanted = () if consumed or builder.status.terminate is not None or node.deleting else view.images
+    pulls = images.assess(node.name, wanted, held, view.effects, builder.now, running=builder.life.phase == "running")
+    builder = builder.adding(effects=pulls.effects, cancel=pulls.cancel, events=images.events(node, pulls.condition))
+    return builder.reporting(pulls.condition).requeue_at(pulls.next_check)
+
+
+def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
+    node, view, status = builder.node, builder.view, builder.status
+    ready = lifecycle.ready_condition(node, builder.life, view.silence, view.facts)
+    if builder.launch is not None:
+        ready = builder.launch.ready
+    if ready.status == "True":
+        devices = find(status.conditions, "DevicesUnhealthy")
+        problem = f"; {devices.message}" if devices and devices.status == "True" else ""
+        ready = condition("Ready", True, "Connected", f"is connected, {_claimed(status)}{problem}")
+    return builder.reporting(ready, lifecycle.interrupted_condition(node, view.interruption))
+
+
+def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
+    """Jobs report the state of their node, and a pool counts its silent, unhealthy and retained nodes."""
+    node, view, status = builder.node, builder.view, builder.status
+    pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(node, view, status)
+    wake = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
+    if concerns_jobs:
+        wake += sorted({claim.owner for claim in view.allocations})
+    wake += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
+    wake += (*_spare_pool_of(node, status), *_drain_of(node, view.drain, status))
+    if concerns_jobs and view.interruption is not None:
+        wake.append(view.interruption.ref)
+    if kept_volumes.is_retained(status) != kept_volumes.is_retained(node.status):
+        wake.append(pool)
+    return changed(builder, wake=tuple(wake))
+
+
+STEPS: tuple[Step, ...] = (
+    follow_launch,
+    follow_heartbeats,
+    copy_inventory,
+    check_health,
+    count_capacity,
+    request_termination,
+    terminate_instance,
+    block_scheduling,
+    request_drain,
+    warm_spare,
+    report_readiness,
+    enqueue_dependents,
+)
+"""Each step sets its own fields of the status, and may read those of earlier steps."""
 
 
 def _launch_view(view: NodeView) -> launch.LaunchView:
     return launch.LaunchView(
-        pool=None if view.pool is None else view.pool.spec,
+        pool=view.pool_spec,
         effect=view.effects.get(LAUNCH_KEY),
         agents=view.agents,
         default_region=view.region,
@@ -297,123 +282,8 @@ def _launch_view(view: NodeView) -> launch.LaunchView:
     )
 
 
-def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
-    """Without that of the node services, once they have stopped. None: as they are."""
-    if SERVICES_FINALIZER not in node.finalizers or any(claim.service for claim in claims):
-        return None
-    return tuple(name for name in node.finalizers if name != SERVICES_FINALIZER)
-
-
-def _avoided(node: Node, view: NodeView, devices: Sequence[Device], now: float) -> tuple[SoldOut, ...]:
-    """The type of the machine, if it has just come with less than the pool declares."""
-    if view.facts is None:
-        return ()
-    shape = machine.shape_of(node, None if view.pool is None else view.pool.spec)
-    too_small = backoff.after_overstatement(node, shape, view.allocations, view.facts.inventory, now)
-    return too_small + backoff.after_missing_gpus(node, view.devices, devices, now)
-
-
 def _zone(node: Node, facts: NodeFacts | None) -> str | None:
     return node.spec.zone or node.annotations.get(ZONE_ANNOTATION) or (facts and facts.inventory.zone) or None
-
-
-def _has_effects(node: Node) -> bool:
-    """Whether there may be orders for its machine, or pulls of images."""
-    return machine.is_ordered(node) or node.spec.spare is not None or EFFECTS_FINALIZER in node.finalizers
-
-
-def _nics(facts: NodeFacts | None) -> tuple[NicStatus, ...]:
-    found = () if facts is None else facts.inventory.nics
-    return tuple(NicStatus(name=nic.name, addresses=nic.addresses, speed_mbit=nic.speed_mbit) for nic in found)
-
-
-def _jobs(allocations: Sequence[Allocation]) -> tuple[str, ...]:
-    """The names for people; jobs of two projects may have the same. A job that is replaced may hold two claims."""
-    return tuple(sorted(people(job.name) for job in {a.owner for a in allocations if a.owner.kind == "job"}))
-
-
-def _claimed(status: NodeStatus) -> str:
-    amount = status.capacity.get("vcpu")
-    claimed = "" if amount is None else f"{amount.reserved:g} of {amount.cap:g} vcpu claimed, "
-    return claimed + counted(len(status.jobs), "job")
-
-
-def _wake(node: Node, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
-    """The jobs on the node, since they report its silence, and the pool, since it counts silent nodes."""
-    return (Ref("pool", node.spec.pool), *sorted({a.owner for a in allocations}))
-
-
-def _reservations_of_failed_devices(
-    node: Node, devices: Sequence[Device], allocations: Sequence[Allocation]
-) -> tuple[Ref, ...]:
-    """Reservations of devices that have just failed or disappeared: they may be booked on other devices."""
-    healthy = {device.id for device in devices if device.healthy}
-    failed = {gpu.id for gpu in node.status.gpus if gpu.healthy and gpu.id not in healthy}
-    booked = (a.owner for a in allocations if a.owner.kind == "reservation" for b in a.devices if b.device in failed)
-    return tuple(sorted(set(booked)))
-
-
-def _pool_of(node: Node, status: NodeStatus) -> tuple[Ref, ...]:
-    """The pool, if the node became unhealthy or healthy: it counts unhealthy nodes."""
-    changed = (status.unhealthy is None) != (node.status.unhealthy is None)
-    return (Ref("pool", node.spec.pool),) if changed else ()
-
-
-def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, ...]:
-    """The node services that have no job here although the node is there for them, or one that has to leave."""
-    there = not node.deleting and is_there(status)
-    return tuple(
-        service.ref
-        for name, service in view.services.items()
-        if (there and selects(service.spec, node, view.pool)) != (name in view.service_jobs)
-    )
-
-
-def _drain_of(node: Node, drain: Drain | None, status: NodeStatus) -> tuple[Ref, ...]:
-    """The drain, once a job has left the node or its machine is to be terminated."""
-    changed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
-    return (drain.ref,) if drain is not None and drain.runs and changed else ()
-
-
-def _spare(node: Node, view: NodeView) -> SpareStatus | None:
-    if node.spec.spare is None:
-        return None
-    known = node.status.spare
-    images = () if view.facts is None else view.facts.inventory.images
-    return SpareStatus(
-        consumed=any(not claim.service for claim in view.allocations) or (known is not None and known.consumed),
-        warmth=0 if view.facts is None else warmth(images, view.images),
-    )
-
-
-def _spare_pool_of(node: Node, status: NodeStatus) -> tuple[Ref, ...]:
-    """The spare pool, once a spare has come, opened, closed or changed its warmth."""
-    before, after = (
-        (one.phase, one.spare, one.terminate, {row.reason for row in one.no_schedule}) for one in (node.status, status)
-    )
-    return (Ref("spare-pool", node.spec.pool),) if node.spec.spare is not None and before != after else ()
-
-
-def _seconds_until_first(instants: Sequence[float | None], now: float) -> float | None:
-    return min((max(at - now, 0.0) for at in instants if at is not None), default=None)
-
-
-def _status_events(node: Node, status: NodeStatus) -> Iterator[Event]:
-    """Events for changes of the status other than its phase."""
-    previous = node.status
-    if status.unhealthy is not None and previous.unhealthy is None:
-        yield Event("NodeUnhealthy", status.unhealthy.message, "Warning")
-    if status.unhealthy is None and previous.unhealthy is not None:
-        yield Event("NodeHealthy", "takes jobs again")
-    now, before = (find(one.conditions, "DevicesUnhealthy") for one in (status, previous))
-    if now is not None and (before is None or now.message != before.message):
-        failed = now.status == "True"
-        yield Event("DevicesUnhealthy" if failed else "DevicesHealthy", now.message, "Warning" if failed else "Normal")
-    terminate = status.terminate
-    if terminate is not None and previous.terminate is None and termination.is_own_decision(node, terminate):
-        yield Event("NodeTerminated", f"termination requested: {terminate.reason}")
-    if status.released and not previous.released:
-        yield Event("NodeReleased", "is empty and kept: it registered itself")
 
 
 def _phase_events(node: Node, life: lifecycle.Liveness) -> tuple[Event, ...]:
@@ -432,3 +302,84 @@ def _phase_events(node: Node, life: lifecycle.Liveness) -> tuple[Event, ...]:
             return (Event("NodeStopped", "is lost: no heartbeat", "Warning"),)
         case _:
             return ()
+
+
+def _job_names(allocations: Sequence[Allocation]) -> tuple[str, ...]:
+    """Jobs of two projects may have the same name. A job that is being replaced may hold two claims."""
+    return tuple(sorted(people(job.name) for job in {a.owner for a in allocations if a.owner.kind == "job"}))
+
+
+def _avoided(node: Node, view: NodeView, devices: Sequence[Device], now: float) -> tuple[SoldOut, ...]:
+    """The type of the machine, if it has just come with less than the pool declares."""
+    if view.facts is None:
+        return ()
+    shape = machine.shape_of(node, view.pool_spec)
+    too_small = backoff.after_overstatement(node, shape, view.allocations, view.facts.inventory, now)
+    return too_small + backoff.after_missing_gpus(node, view.devices, devices, now)
+
+
+def _device_events(node: Node, report: Condition | None) -> Iterator[Event]:
+    before = find(node.status.conditions, "DevicesUnhealthy")
+    if report is not None and (before is None or report.message != before.message):
+        failed = report.status == "True"
+        yield Event(
+            "DevicesUnhealthy" if failed else "DevicesHealthy", report.message, "Warning" if failed else "Normal"
+        )
+
+
+def _drain_ends_jobs(builder: DecisionBuilder) -> bool:
+    return builder.view.drain is not None and builder.view.drain.ends_jobs(builder.now)
+
+
+def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
+    """Without that of the node services, once they have stopped. None: as they are."""
+    if SERVICES_FINALIZER not in node.finalizers or any(claim.service for claim in claims):
+        return None
+    return tuple(name for name in node.finalizers if name != SERVICES_FINALIZER)
+
+
+def _claimed(status: NodeStatus) -> str:
+    amount = status.capacity.get("vcpu")
+    claimed = "" if amount is None else f"{amount.reserved:g} of {amount.cap:g} vcpu claimed, "
+    return claimed + counted(len(status.jobs), "job")
+
+
+def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
+    """Whether the node has changed in a way that its jobs or its interruption act on."""
+    before, after = ((each.phase, each.given_up, each.machine, each.zone) for each in (node.status, status))
+    return (
+        before != after
+        or (status.terminate != node.status.terminate and (bool(view.claims) or view.interruption is not None))
+        or (bool(view.allocations) and machine.terminated_at(view.effects) is not None)
+    )
+
+
+def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Sequence[Allocation]) -> list[Ref]:
+    """Reservations of GPUs that have just failed or disappeared: they may be booked on others."""
+    before, after = ({gpu.id for gpu in each.gpus if gpu.healthy} for each in (node.status, status))
+    booked = (claim for claim in allocations if claim.owner.kind == "reservation")
+    return sorted({claim.owner for claim in booked for booking in claim.devices if booking.device in before - after})
+
+
+def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, ...]:
+    """The node services that have no job here although the node is there for them, or one that has to leave."""
+    there = not node.deleting and is_there(status)
+    return tuple(
+        service.ref
+        for name, service in view.services.items()
+        if (there and selects(service.spec, node, view.pool)) != (name in view.service_jobs)
+    )
+
+
+def _drain_of(node: Node, drain: Drain | None, status: NodeStatus) -> tuple[Ref, ...]:
+    """The drain, once a job has left the node or its machine is to be terminated."""
+    changed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
+    return (drain.ref,) if drain is not None and drain.runs and changed else ()
+
+
+def _spare_pool_of(node: Node, status: NodeStatus) -> tuple[Ref, ...]:
+    """The spare pool, once a spare has come, opened, closed or changed its warmth."""
+    before, after = (
+        (one.phase, one.spare, one.terminate, {row.reason for row in one.no_schedule}) for one in (node.status, status)
+    )
+    return (Ref("spare-pool", node.spec.pool),) if node.spec.spare is not None and before != after else ()

@@ -1,8 +1,7 @@
-"""The state of a node by its heartbeats, and the removal of single-use machines."""
+"""Whether a node is running, silent or lost, and whether its provider is about to reclaim it."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -10,16 +9,13 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import Silence, is_machine_ending
-from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.durations import format_duration
-from rmctl.resources.instants import instant
-from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node, NodePhase, NoSchedule, Terminate
+from rmctl.resources.instants import instant, rfc3339
+from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
-from rmctl.resources.names import people
 from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
-from rmctl.resources.records.allocation import Allocation
 
 LOST_ANNOTATION = "rmctl/lost"
 """When a person gave the node up. It no longer counts after a later heartbeat."""
@@ -31,6 +27,8 @@ NEAR_SECONDS = 1.0
 """A node this close to its silence schedules its own check, in case the clock is changed before it."""
 LATE_SECONDS = 2.0
 """A silence that is detected at most this late starts at the time limit; otherwise it starts when it is detected."""
+INTERRUPTED = "Interrupted"
+INTERRUPTIONS = {"spot-interruption": "SpotInterruption", "rebalance": "Rebalance"}
 MISMATCHES: dict[DatabaseMismatch, str] = {
     "StaleDatabase": (
         "is not connected: its agent has followed a restore that replaced this server's database. "
@@ -69,10 +67,7 @@ def assess_liveness(
     if facts is None:
         return Liveness("prospective" if node.spec.provider != "agent" else "booting")
     limits = Disconnect() if pool is None else pool.disconnect
-    previous = node.status
-    still_silent = previous.phase in ("silent", "lost") and not (
-        facts.connected and facts.last_heartbeat > (previous.silent_since or 0.0)
-    )
+    previous, still_silent = node.status, _is_still_silent(node, facts)
     last = max(facts.last_heartbeat, started)
     silent_after = _silent_after(facts, limits)
     if not still_silent and now < last + silent_after:
@@ -93,6 +88,11 @@ def assess_liveness(
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
         return Liveness("silent", since, braked=True, next_check=now + BRAKED_SECONDS)
     return Liveness("lost", since, now, given_up=given_up)
+
+
+def _is_still_silent(node: Node, facts: NodeFacts) -> bool:
+    returned = facts.connected and facts.last_heartbeat > (node.status.silent_since or 0.0)
+    return node.status.phase in ("silent", "lost") and not returned
 
 
 def give_up(node: Node, life: Liveness, now: float, *, terminated_at: float | None, occupied: bool) -> Liveness:
@@ -162,37 +162,17 @@ def _silent_after(facts: NodeFacts, limits: Disconnect) -> float:
     return max(limits.silent_seconds, facts.silent_seconds)
 
 
-def single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:
-    """Jobs on this node with `singleUse`. Only exclusive claims count."""
-    jobs = (reader.find(claim.owner) for claim in allocations if claim.exclusive)
-    return tuple(sorted(people(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))
-
-
-def single_use_job(node: Node, here: Sequence[str]) -> str | None:
-    """The job for which this machine was launched; None for a machine that registered itself."""
-    if node.spec.provider == "agent":
-        return None
-    return node.status.single_use or next(iter(here), None)
-
-
-def termination_request(node: Node, job: str | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
-    """Request the termination once the single-use job has left and no claims remain."""
-    if node.status.terminate is not None or job is None or allocations:
-        return node.status.terminate
-    return Terminate(issued_at=now, reason=f"singleUse: {job} has left")
-
-
-def is_released(node: Node, drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
-    """Whether a drain has emptied a machine that registered itself. It is kept, and uncordoning opens it again."""
-    if node.spec.provider != "agent" or drain is None or drain.status.phase != "done":
-        return False
-    return drain.spec.when_empty == "terminate" and any(row.by == str(drain.ref) for row in blocks)
-
-
-def drained_request(node: Node, drain: Drain | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
-    """Request the termination for a drain that is ready for it; a machine that registered itself is kept."""
-    if node.spec.provider == "agent" or drain is None or not drain.runs or drain.spec.when_empty == "keep":
-        return None
-    if drain.status.phase != "terminating" or (allocations and not drain.ends_jobs(now)):
-        return None
-    return Terminate(issued_at=now, reason=f"drained: {drain.spec.reason}" if drain.spec.reason else "drained")
+def interrupted_condition(node: Node, notice: Interruption | None) -> Condition | None:
+    """None if the node never had an interruption."""
+    if notice is not None and notice.in_force:
+        when = "soon" if notice.spec.deadline is None else f"at {rfc3339(notice.spec.deadline)}"
+        verb = "is to be" if notice.spec.kind == "spot-interruption" else "may be"
+        return condition(
+            INTERRUPTED, True, INTERRUPTIONS[notice.spec.kind], f"{verb} taken away by its provider {when}"
+        )
+    shown = find(node.status.conditions, INTERRUPTED)
+    if shown is None or shown.status == "False":
+        return shown
+    if notice is not None and notice.status.outcome == "lapsed":
+        return condition(INTERRUPTED, False, "Lapsed", "was not taken away by its provider")
+    return condition(INTERRUPTED, False, "Withdrawn", "is not to be taken away any more")

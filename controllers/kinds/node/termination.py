@@ -1,22 +1,52 @@
-"""The termination of a node's instance, which is requested until the instance is known to be gone."""
+"""The reasons to terminate a node's instance, and the request, which is repeated until the instance is gone."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import RequestDrain
-from rmctl.controllers.kinds.node.machine import Effects, is_ordered
+from rmctl.controllers.kinds.node.machine import Effects, is_ordered, tier_of
 from rmctl.controllers.machine_effects import last_termination, termination_number
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.drain import Drain
-from rmctl.resources.kinds.node import Node, Terminate
+from rmctl.resources.kinds.node import Node, NoSchedule, Terminate
+from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
 
 JOB_CHECK_SECONDS = 30.0
 """The last job to leave enqueues its node. This check covers a crash."""
-RECLAIMED = "taken away by its provider"
+
+
+def single_use_job(node: Node, here: Sequence[str]) -> str | None:
+    """The job for which this machine was launched; None for a machine that registered itself."""
+    if node.spec.provider == "agent":
+        return None
+    return node.status.single_use or next(iter(here), None)
+
+
+def after_single_use(node: Node, job: str | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
+    """Request the termination once the single-use job has left and no claims remain."""
+    if node.status.terminate is not None or job is None or allocations:
+        return node.status.terminate
+    return Terminate(issued_at=now, reason=f"singleUse: {job} has left")
+
+
+def is_released(node: Node, drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
+    """Whether a drain has emptied a machine that registered itself. It is kept, and uncordoning opens it again."""
+    if node.spec.provider != "agent" or drain is None or drain.status.phase != "done":
+        return False
+    return drain.spec.when_empty == "terminate" and any(row.by == str(drain.ref) for row in blocks)
+
+
+def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
+    """Request the termination for a drain that is ready for it; a machine that registered itself is kept."""
+    if node.spec.provider == "agent" or drain is None or not drain.runs or drain.spec.when_empty == "keep":
+        return None
+    if drain.status.phase != "terminating" or (allocations and not drain.ends_jobs(now)):
+        return None
+    return Terminate(issued_at=now, reason=f"drained: {drain.spec.reason}" if drain.spec.reason else "drained")
 
 
 def after_loss(
@@ -26,11 +56,29 @@ def after_loss(
     reclaimed = reclaimed or ENDED_ANNOTATION in node.annotations
     if not is_ordered(node) or claims or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
         return None
-    return Terminate(issued_at=now, reason=RECLAIMED if reclaimed else f"lost for {format_duration(keep_seconds)}")
+    reason = "taken away by its provider" if reclaimed else f"lost for {format_duration(keep_seconds)}"
+    return Terminate(issued_at=now, reason=reason)
 
 
 def after_deletion(node: Node, now: float) -> Terminate | None:
     return Terminate(issued_at=now, reason="deleted") if is_ordered(node) and node.deleting else None
+
+
+def is_held_by(drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
+    """Whether a drain controls the instance: it is in progress, or keeps the instance until the node is uncordoned."""
+    if drain is None:
+        return False
+    return drain.runs or (drain.spec.when_empty == "keep" and any(row.by == str(drain.ref) for row in blocks))
+
+
+def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
+    return (node.status.idle_since or now) if unused and is_ordered(node) else None
+
+
+def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float | None:
+    """None if the instance is kept. A spare is kept until its spare pool releases it, or until it has had a job."""
+    seconds = tier_of(node, pool).idle_seconds
+    return None if since is None or node.is_spare or not seconds else since + seconds
 
 
 def drains(node: Node, drain: Drain | None, claims: Sequence[Allocation], *, idle: bool) -> tuple[RequestDrain, ...]:
@@ -50,8 +98,3 @@ def effects(node: Node, terminate: Terminate | None, provider_id: str | None, kn
         return ()
     number = 1 if last is None else termination_number(last) + 1
     return (terminate_effect(node.spec.provider, number, node.name, provider_id),)
-
-
-def is_own_decision(node: Node, terminate: Terminate) -> bool:
-    """False if the provider ended the instance, and the termination only cleans up."""
-    return ENDED_ANNOTATION not in node.annotations and terminate.reason != RECLAIMED

@@ -17,7 +17,8 @@ from rmctl.agent.settings import AgentSettings
 from rmctl.api.agents.messages import hello_of
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import inventory_from_wire
-from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.kinds.node.controller import NodeController
+from rmctl.controllers.kinds.node.view import NodeView
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.node import NicStatus, Node, NodeSpec, NodeStatus

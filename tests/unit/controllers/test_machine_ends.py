@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.fleet.changes import Block, RequestDrain, Vacant
-from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.kinds.node.controller import NodeController
+from rmctl.controllers.kinds.node.view import NodeView
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.node_loss import mass_failure
 from rmctl.controllers.runtime.decision import Decision, Facts

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.fleet.changes import Block
-from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.kinds.node.controller import NodeController
+from rmctl.controllers.kinds.node.view import NodeView
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement import Spare

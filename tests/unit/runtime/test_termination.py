@@ -9,7 +9,8 @@ import pytest
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.uncordoning import uncordon
-from rmctl.controllers.kinds.node.controller import NodeController, NodeView
+from rmctl.controllers.kinds.node.controller import NodeController
+from rmctl.controllers.kinds.node.view import NodeView
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.resources.kinds.node import NodeStatus, Terminate
 from rmctl.resources.names import Ref

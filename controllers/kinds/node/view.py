@@ -1,0 +1,129 @@
+"""The data that a node's reconcile reads."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from rmctl.controllers import kept_volumes
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.node import health, lifecycle, machine
+from rmctl.controllers.node_loss import Silence
+from rmctl.controllers.supply import NO_SUPPLY, Supply
+from rmctl.resources.conditions import find
+from rmctl.resources.devices import Device
+from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node, NoSchedule
+from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
+from rmctl.resources.kinds.pool import Health, Pool, PoolSpec
+from rmctl.resources.names import Ref, people
+from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
+
+ALONE = Silence(1, ())
+
+
+@dataclass(frozen=True)
+class NodeView:
+    """Everything that the node's reconcile reads from the store."""
+
+    facts: NodeFacts | None = None
+    allocations: Sequence[Allocation] = ()
+    pool: Pool | None = None
+    silence: Silence = ALONE
+    """How many other nodes of the pool are silent too; only counted if this one is."""
+    server_started_at: float = 0.0
+    """No silence is counted from before this instant."""
+    blocks: Sequence[NoSchedule] = ()
+    health: health.HealthReport = health.NOTHING
+    single_use: Sequence[str] = ()
+    """Jobs on this node with `singleUse`: the machine is terminated after them."""
+    devices: Sequence[Device] = ()
+    """The devices as placement has them."""
+    effects: Mapping[str, EffectRecord] = field(default_factory=dict)
+    """The orders for its machine, if this server starts it, and the pulls of images."""
+    images: Collection[str] = ()
+    """The images that it should hold as a spare."""
+    agents: str = ""
+    """The address to which the agents of new machines connect."""
+    region: str = ""
+    """Where its machine is started if the node names no region."""
+    supply: Supply = NO_SUPPLY
+    """Only read until the agent of a launched instance connects."""
+    kept_seconds: float = 3600.0
+    """How long the machine of a lost node is kept: it may come back."""
+    drain: Drain | None = None
+    interruption: Interruption | None = None
+    services: Mapping[str, NodeService] = field(default_factory=dict)
+    """The node services by the name of the job that each has or could have here."""
+    service_jobs: Collection[str] = ()
+    """Those of these jobs that exist."""
+    volume_jobs: Sequence[Job] = ()
+    """The jobs whose volumes keep its instance from being terminated as idle."""
+
+    @property
+    def pool_spec(self) -> PoolSpec | None:
+        return None if self.pool is None else self.pool.spec
+
+    @property
+    def claims(self) -> tuple[Allocation, ...]:
+        """The allocations that keep the node in use. Those of node services do not."""
+        return tuple(claim for claim in self.allocations if not claim.service)
+
+
+def observe(node: Node, reader: FleetReader) -> NodeView:
+    pool = reader.find(Ref("pool", node.spec.pool))
+    facts = reader.facts(node.name)
+    silence = ALONE
+    if facts is not None and lifecycle.is_silent(facts, None if pool is None else pool.spec, reader):
+        silence = reader.silence_around(node)
+    allocations = tuple(reader.allocations(node=node.name))
+    rules = pool.spec.health if isinstance(pool, Pool) else Health()
+    drain = reader.find(Ref("drain", node.name))
+    services = {job_name_on(service.name, node.name): service for service in reader.node_services()}
+    is_launching = machine.is_ordered(node) and facts is None
+    return NodeView(
+        facts=facts,
+        allocations=allocations,
+        devices=reader.devices(node.name),
+        pool=pool if isinstance(pool, Pool) else None,
+        silence=silence,
+        server_started_at=reader.server_started_at,
+        blocks=tuple(reader.blocks(node.name)),
+        health=health.observe(node, rules, reader),
+        single_use=_single_use_jobs(allocations, reader),
+        effects={effect.key: effect for effect in reader.effects(node.uid)} if _has_effects(node) else {},
+        images=() if node.spec.spare is None else reader.images_of(node.spec.spare.warm_for),
+        agents=reader.scheduling().agents,
+        region=reader.scheduling().regions.get(node.spec.provider, ""),
+        supply=Supply.of(reader, node.spec.pool) if is_launching else NO_SUPPLY,
+        kept_seconds=reader.scheduling().keep_lost_seconds,
+        drain=drain if isinstance(drain, Drain) else None,
+        interruption=_find_interruption(node, reader),
+        services=services,
+        service_jobs=[name for name in services if reader.find(Ref("job", name, PROJECT)) is not None],
+        volume_jobs=kept_volumes.observe(node, allocations, reader),
+    )
+
+
+def _has_effects(node: Node) -> bool:
+    """Whether there may be orders for its machine, or pulls of images."""
+    return machine.is_ordered(node) or node.spec.spare is not None or EFFECTS_FINALIZER in node.finalizers
+
+
+def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:
+    """Jobs on this node with `singleUse`. Only exclusive claims count."""
+    jobs = (reader.find(claim.owner) for claim in allocations if claim.exclusive)
+    return tuple(sorted(people(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))
+
+
+def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
+    """Only looked for if the node shows signs of one."""
+    shown = find(node.status.conditions, lifecycle.INTERRUPTED)
+    if INTERRUPTION_LABEL not in node.labels and (shown is None or shown.status != "True"):
+        return None
+    interruption = reader.find(Ref("interruption", node.name))
+    return interruption if isinstance(interruption, Interruption) else None
