@@ -30,3 +30,8 @@ def give_up_node(node: str) -> str:
 
 def missing_secret(field: str, secret: str, key: str) -> str:
     return f"{field}: secret {secret} has no key {key}; set it with `rmctl secret set {secret} {key}`"
+
+
+def refused_start(reason: str) -> str:
+    """Why the placer avoids a node whose agent refused to start the job."""
+    return f"refused the start: {reason}"

@@ -16,11 +16,9 @@ from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProgress
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import ExitCause, signal_name
+from rmctl.resources.records.exits import FAILURE_CAUSES, signal_name
 
 MAX_NAMED = 3
-FAILURE_CAUSES: frozenset[ExitCause] = frozenset({"exited", "probeFailed", "outOfMemory", "shimLost"})
-"""The ends that a job's version is to blame for."""
 
 
 def spec_version(spec: JobSpec) -> str:
@@ -99,7 +97,9 @@ def _stuck(job: Job) -> str:
     if status.deferred is not None and status.deferred.reason in ("FilesRefused", "ReplacementFailed"):
         return status.deferred.message.rstrip(".")
     stalled = conditions.find(status.conditions, "Stalled")
-    return stalled.message.partition(". ")[0] if stalled is not None and stalled.status == "True" else ""
+    if stalled is None or stalled.status != "True":
+        return ""
+    return job.blocker_for(stalled.reason) or stalled.message
 
 
 def _describe_exit(last: LastExit) -> str:

@@ -17,7 +17,7 @@ def _selector(value: object) -> object:
         try:
             return parse_devices(value).to_document()
         except SelectorError as error:
-            raise ValueError(str(error).removeprefix("selector: ")) from None
+            raise ValueError(error.problem) from None
     return from_document(value).to_document()
 
 

@@ -39,8 +39,8 @@ class SelectorError(ValueError):
     """A selector that cannot be parsed. `column` is the position in its text, from 1."""
 
     def __init__(self, column: int, problem: str) -> None:
-        super().__init__(f"selector: column {column}: {problem}")
-        self.column = column
+        self.column, self.problem = column, f"column {column}: {problem}"
+        super().__init__(f"selector: {self.problem}")
 
 
 @dataclass(frozen=True)

@@ -114,6 +114,7 @@ def _reported(status: JobStatus) -> tuple[object, ...]:
     """The fields of a job that the status and the rollout of its bundle depend on."""
     return (
         *(status.phase, status.node, status.zone, status.address, status.observed_generation, status.run_fingerprint),
+        *(status.verdict, status.blocker),
         *(status.history_generation, status.terminal, status.owes_restart, status.ever_ran, status.plans > 0),
         *(status.restarts.last_hour, status.restarts.ceiling, status.peers, status.image_digest),
         *(status.kept, status.deferred, status.disruption, status.consecutive_failures),

@@ -48,7 +48,6 @@ JOBS_FINALIZER = "rmctl/jobs"
 VERSION_LABEL = "rmctl/version"
 """The label of a job with the version of its service that it has."""
 MOST_LISTED = 20
-WAITS = "waits for a place: "
 
 
 @dataclass(frozen=True)
@@ -199,10 +198,10 @@ def _problem(job: Job | None) -> str:
     ready = None if job is None else conditions.find(job.status.conditions, "Ready")
     if job is None or ready is None:
         return "starts"
-    words = ready.message.removeprefix(WAITS).rstrip(".")
-    for start in (f"is bound to {job.spec.node}, which ", f"runs on {job.spec.node}, which "):
-        words = words.removeprefix(start)
-    return words
+    about_node = job.blocker_for(ready.reason) if ready.reason in ("NoFit", "NodeSilent") else ""
+    unschedulable = conditions.find(job.status.conditions, "Unschedulable")
+    cause = unschedulable if ready.reason == "NoFit" and unschedulable and unschedulable.status == "True" else ready
+    return (about_node or cause.message).rstrip(".")
 
 
 def _with_conditions(

@@ -9,7 +9,7 @@ from typing import Any
 from rmctl.controllers import placement_requests
 from rmctl.controllers.current_catalogs import replayed_catalogs
 from rmctl.controllers.fleet.view import Fleet, board_of, claim_of, service_of, spare_of
-from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
+from rmctl.controllers.kinds.job.view import RECORDED_FIELDS, JobView, Sibling, placement_request
 from rmctl.controllers.machine_orders import with_closed_tiers
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import changes
@@ -19,7 +19,7 @@ from rmctl.placement.explain.trace import Summary, summary
 from rmctl.placement.services import Service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Launch, Refusal
+from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.node import NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import Needs, NodeServiceSpec
 from rmctl.resources.kinds.pool import PoolSpec
@@ -79,10 +79,8 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
         for mate in mates
         if mate.spec.bundle == job.spec.bundle and mate.project == job.project and not job.spec.node_service
     )
-    known = inputs["status"]
-    refusals = tuple(map(Refusal.model_validate, known.get("refusals", ())))
-    launches = tuple(map(Launch.model_validate, known.get("launches", ())))
-    status = job.status.model_copy(update={**known, "refusals": refusals, "launches": launches})
+    recorded = JobStatus.model_validate(inputs["status"])
+    status = job.status.model_copy(update={name: getattr(recorded, name) for name in RECORDED_FIELDS})
     request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]

@@ -63,7 +63,7 @@ def valid_selector(value: str) -> str:
     try:
         parse(value)
     except SelectorError as error:
-        raise ValueError(str(error).removeprefix("selector: ")) from None
+        raise ValueError(error.problem) from None
     return value
 
 

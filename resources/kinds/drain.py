@@ -80,6 +80,8 @@ class DrainedJob(Frozen):
     """The name of the job's migration."""
     reason: str = ""
     """Details of the status, such as why the job is stuck."""
+    would_fit: str | None = None
+    """With `NoFit`, a change that would let the job move. `reason` includes it."""
     obstacle: ObstacleReason | None = None
     """What a stuck job is waiting for. `NoFit`: capacity elsewhere. `LastReady`: another job of its entry to become
     ready. `RunningToCompletion`: the end of a run. `Pinned`: its volumes or its `node` bind it. `CoLocated`: a job that

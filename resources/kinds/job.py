@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Literal, NamedTuple, cast
+from typing import Annotated, Literal, Self, get_args
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from rmctl.resources.kinds.bundle import Flag
 from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, SecretKey, Work
@@ -145,19 +145,23 @@ class LastExit(Frozen):
 VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec"]
 
 
-class Verdict(NamedTuple):
-    """Why a job is no longer restarted. It is stored as `REASON: MESSAGE`, a format that only this class knows."""
+class Verdict(Frozen):
+    """Why a job is no longer restarted."""
 
     reason: VerdictReason
+    """`Dropped`: its `onRuntimeFailure` is `drop`. `RestartCeiling`: it has reached its restart limit. `InvalidSpec`:
+    an agent rejected its spec."""
     message: str
+    """What happened, in words."""
 
-    @classmethod
-    def decode(cls, stored: str) -> Verdict:
-        reason, _, message = stored.partition(": ")
-        return cls(cast("VerdictReason", reason), message)
 
-    def encode(self) -> str:
-        return f"{self.reason}: {self.message}"
+class Blocker(Frozen):
+    """The cause behind one of a job's conditions, without the job's state or the remedy."""
+
+    reason: str
+    """The reason of that condition."""
+    message: str
+    """The cause in words. With `NoFit` and `NodeSilent`, its subject is the job's node."""
 
 
 class Restarts(Frozen):
@@ -244,6 +248,8 @@ class Run(Frozen):
     """The number of failed attempts."""
     detail: str = ""
     """How the last attempt ended, or why the run did not start or was stopped."""
+    replaced: bool = False
+    """Whether the run was stopped for the next one, under `overlap: replace`."""
     skipped: int = 0
     """The number of scheduled times that were skipped while this run was active, or missed after it."""
 
@@ -501,8 +507,10 @@ class JobStatus(Status):
     """Whether the job has ever run. From then on `onRuntimeFailure`, not `onLaunch`, governs its use of hot spares."""
     excluded_node: str | None = None
     """The node that the next scheduling attempt avoids, because the job failed or was refused there."""
+    excluded_cause: Literal["failed", "refused", "evicted"] | None = None
+    """Why `excludedNode` is avoided: the job failed there, its start was refused, or a migration evicted it."""
     excluded_reason: str | None = None
-    """Why `excludedNode` is avoided."""
+    """The same in words."""
     refusals: tuple[Refusal, ...] = ()
     """The nodes that could not start the job, oldest first. Each is avoided for an hour."""
     machines_at: tuple[Instant, ...] = ()
@@ -531,16 +539,38 @@ class JobStatus(Status):
     """The node that holds the job's named volumes. The job runs nowhere else."""
     history_generation: int = 0
     """The `spec.historyGeneration` that the restart history belongs to."""
+    verdict: Verdict | None = None
+    """Why the job is no longer restarted."""
     terminal: str | None = None
-    """Why the job is no longer restarted: `Dropped`, `RestartCeiling` or `InvalidSpec`, followed by a message."""
+    """The verdict as one text, `REASON: MESSAGE`."""
+    blocker: Blocker | None = None
+    """What keeps the job from running or stopping, as its bundle or node service quotes it."""
     schedule: Clock | None = None
     """The state of the job's schedule. Set only for a cron job in the primary replica."""
     extra: dict[str, Text] = Field(default_factory=dict)
     """Reserved; always empty."""
 
-    @property
-    def verdict(self) -> Verdict | None:
-        return None if self.terminal is None else Verdict.decode(self.terminal)
+    @model_validator(mode="after")
+    def _convert_legacy_texts(self) -> Self:
+        """Derive the typed fields of a status that an earlier release stored with texts alone.
+
+        The texts here are frozen: rewording a current message must not change them.
+        """
+        fields = vars(self)
+        if self.terminal is not None and self.verdict is None:
+            prefix, _, message = self.terminal.partition(": ")
+            reason = prefix if prefix in get_args(VerdictReason) else "Dropped"
+            fields["verdict"] = Verdict.model_validate({"reason": reason, "message": message})
+        if self.excluded_reason is not None and self.excluded_cause is None:
+            causes = {"recovering from this node": "failed", "refused the start": "refused"}
+            fields["excluded_cause"] = causes.get(self.excluded_reason.partition(": ")[0], "evicted")
+        if self.schedule is not None:
+            runs = (
+                run.model_copy(update={"replaced": True}) if run.detail == "by the next run" else run
+                for run in self.schedule.runs
+            )
+            fields["schedule"] = self.schedule.model_copy(update={"runs": tuple(runs)})
+        return self
 
     @property
     def next_attempt(self) -> int:
@@ -549,6 +579,11 @@ class JobStatus(Status):
 
 class Job(Resource[JobSpec, JobStatus]):
     """A job as it was read."""
+
+    def blocker_for(self, reason: str) -> str:
+        """The cause behind its condition with this reason; empty if none is recorded."""
+        blocker = self.status.blocker
+        return blocker.message if blocker is not None and blocker.reason == reason else ""
 
     @property
     def volume_node(self) -> str | None:

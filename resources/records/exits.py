@@ -25,6 +25,8 @@ ExitCause = Literal[
 ]
 CAUSES: dict[str, ExitCause] = {cause: cause for cause in get_args(ExitCause)}
 """For reading a cause that another version may have written."""
+FAILURE_CAUSES: tuple[ExitCause, ...] = ("exited", "probeFailed", "outOfMemory", "shimLost")
+"""The ends that the job itself is to blame for."""
 ENGINE_RESTARTED = "container engine restarted"
 NODE_SHUTDOWN = "node shut down"
 LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (

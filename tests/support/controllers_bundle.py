@@ -105,6 +105,8 @@ class BundleStage:
             "history_generation": job.spec.history_generation,
             **status,
         }
+        if "terminal" in status:
+            fields["verdict"] = JobStatus(terminal=status["terminal"]).verdict
         self.jobs[name] = replace(job, status=job.status.model_copy(update=fields))
         return self
 

@@ -160,7 +160,7 @@ def _members(own: JobKey, reference: JobReference, role: str, neighbours: Neighb
 
 def _untried(job: Job) -> bool:
     """Whether the job waits for its first plan."""
-    stays = job.spec.placing_stopped or job.status.terminal is not None or not job.spec.active or job.spec.by_clock
+    stays = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.by_clock
     return job.status.phase == "pending" and not job.status.plans and not stays
 
 

@@ -23,7 +23,7 @@ from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.bundle import Broken, Bundle, BundleStatus
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
 
@@ -80,7 +80,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     )
 
 
-def _reject_spec(bundle: Bundle, view: BundleView, broken: Broken | None, problem: str) -> Decision:
+def _reject_spec(bundle: Bundle, view: BundleView, broken: bundle_status.Breakage | None, problem: str) -> Decision:
     """The spec cannot be expanded since a template was deleted or changed: the present jobs stay as they are."""
     plan = RolloutPlan(bundle.status.rollout)
     status = _status(bundle, view, None, broken, plan, problem)
@@ -91,7 +91,7 @@ def _status(
     bundle: Bundle,
     view: BundleView,
     expected: tuple[Expected, ...] | None,
-    broken: Broken | None,
+    broken: bundle_status.Breakage | None,
     plan: RolloutPlan,
     problem: str = "",
 ) -> BundleStatus:
@@ -117,7 +117,7 @@ def _status(
         rollout=plan.rollout,
         images=bundle.status.images,
         templates={template.name: template.generation for template in view.used_templates},
-        broken=broken,
+        broken=None if broken is None else broken.status,
     )
 
 

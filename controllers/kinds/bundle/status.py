@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.kinds.bundle.members import lacking_members, on_one_node, replaceable
@@ -21,12 +22,15 @@ LACKING = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
 """Reasons of jobs that wait for a person, and go on by themselves then."""
 WORST = ("CrashLooping", *LACKING, "NoFit", "Recovering", "NodeSilent", "Paused")
 """Reasons of jobs that the bundle takes over, the worst first."""
-WAY_OUT = "rmctl node lost"
-"""Part of a job's message if its deletion waits for a node."""
 BUNDLE_REASONS = {"NotReady": "Recovering", "Broken": "Recovering"}
 COMPLIES = "both copies comply with the policy"
 DOWN = ("backoff", "dropped")
 """Phases in which a backup job that should run does not, and is not starting."""
+
+
+class Breakage(NamedTuple):
+    status: Broken
+    verdict: Verdict
 
 
 def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
@@ -50,7 +54,7 @@ def _services(jobs: Sequence[Job]) -> list[Job]:
     return [job for job in jobs if not job.spec.by_clock]
 
 
-def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Broken | None:
+def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | None:
     """The essential job that is given up and so breaks the bundle. A changed bundle starts afresh."""
     ended = [job for job in jobs if job.spec.requirements.essential and gave_up(bundle, job)]
     if not ended:
@@ -60,14 +64,15 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Broken | Non
     if before is not None and before.job in names:
         ended = [job for job in ended if people(job) == before.job]
     job = ended[0]
-    verdict = job.status.terminal or ""
-    since = before.since if before is not None and (before.job, before.reason) == (people(job), verdict) else now
-    return Broken(since=since, reason=verdict, job=people(job))
+    verdict, text = job.status.verdict, job.status.terminal or ""
+    assert verdict is not None
+    since = before.since if before is not None and (before.job, before.reason) == (people(job), text) else now
+    return Breakage(Broken(since=since, reason=text, job=people(job)), verdict)
 
 
 def gave_up(bundle: Bundle, job: Job) -> bool:
     """Whether the job was given up under the present generation of the bundle."""
-    return job.status.terminal is not None and _is_current(bundle, job) and not job.deleting
+    return job.status.verdict is not None and _is_current(bundle, job) and not job.deleting
 
 
 def _is_current(bundle: Bundle, job: Job) -> bool:
@@ -83,14 +88,14 @@ def ready_condition(
     bundle: Bundle,
     jobs: Sequence[Job],
     numbers: JobCounts,
-    broken_by: Broken | None,
+    broken_by: Breakage | None,
     plan: RolloutPlan,
     problem: str,
 ) -> Condition:
     summary = _describe_counts(numbers) + lacking_members(bundle, jobs)
     if broken_by is not None:
-        cause = Verdict.decode(broken_by.reason).message
-        return condition("Ready", False, "Broken", f"is broken by {broken_by.job}: {cause}")
+        cause = broken_by.verdict.message
+        return condition("Ready", False, "Broken", f"is broken by {broken_by.status.job}: {cause}")
     if problem:
         reason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
@@ -142,9 +147,8 @@ def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
 def deletion_way_out(jobs: Sequence[Job]) -> str:
     """What helps a job whose deletion waits for a silent node; empty if there is none."""
     for job in jobs:
-        found = conditions.find(job.status.conditions, "Ready")
-        if job.deleting and found is not None and WAY_OUT in found.message:
-            return f"; {people(job)} {found.message.partition(': ')[2]}"
+        if blocker := job.blocker_for("Deleting"):
+            return f"; {people(job)} {blocker}"
     return ""
 
 
@@ -172,12 +176,11 @@ def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[J
 
 
 def stalled_condition(
-    bundle: Bundle, jobs: Sequence[Job], broken_by: Broken | None, plan: RolloutPlan, problem: str
+    bundle: Bundle, jobs: Sequence[Job], broken_by: Breakage | None, plan: RolloutPlan, problem: str
 ) -> Condition | None:
     if broken_by is not None:
-        reason, message = Verdict.decode(broken_by.reason)
-        message = fix_and_restart(f"{broken_by.job}: {message}", str(bundle.ref))
-        return condition("Stalled", True, STALLED.get(reason, reason), message)
+        message = fix_and_restart(f"{broken_by.status.job}: {broken_by.verdict.message}", str(bundle.ref))
+        return condition("Stalled", True, STALLED[broken_by.verdict.reason], message)
     if problem:
         return condition("Stalled", True, "InvalidSpec", problem)
     for job in jobs:
@@ -261,7 +264,7 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
     """None as long as neither the policy was violated nor all jobs of an entry with `count` were on one node."""
     policy, services = bundle.spec.resilience_policy, _services(jobs)
     found = [] if policy is None else list(_violations(policy, services, domains))
-    shared = any(reason.startswith("Same") for reason, _ in found)
+    shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in found)
     backup = next((job for job in jobs if job.spec.role == "backup"), None)
     better = backup if shared else None
     for text, job in on_one_node(bundle, services):

@@ -123,7 +123,9 @@ def _entries(watch: _Watch) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
     places: Mapping[Ref, Place] = {}
     if any(seen.under_way is None for seen in waiting) and watch.status.phase not in DRAIN_ENDS:
         reasons = {
-            seen.ref: one.reason for seen in waiting if (one := known.get((seen.ref.project, jobs.name_of(seen))))
+            seen.ref: Place(None, entry.reason, entry.would_fit)
+            for seen in waiting
+            if (entry := known.get((seen.ref.project, jobs.name_of(seen))))
         }
         places = find_places([one.job for one in waiting if one.job], watch.view.plans, (node,), watch.now, reasons)
     entries: list[DrainedJob] = []
@@ -151,7 +153,11 @@ def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None, obstacle: Ob
         return jobs.entry(seen, "stuck", f"arrives from {move.status.source_node}, and then moves on", move.name)
     if obstacle is not None:
         return jobs.stuck_job(seen, obstacle.reason, obstacle.predicate)
-    no_fit = None if place is None or place.node is not None else jobs.stuck_job(seen, "NoFit", place.reason)
+    no_fit = (
+        None
+        if place is None or place.node is not None
+        else jobs.stuck_job(seen, "NoFit", place.reason, place.would_fit)
+    )
     if move is not None:
         return no_fit or jobs.moving_job(seen, move)
     if job.status.node != node and not seen.restarts_itself:

@@ -110,9 +110,10 @@ def entry(seen: JobSeen, status: DrainJobState, reason: str, migration: str | No
     )
 
 
-def stuck_job(seen: JobSeen, obstacle: ObstacleReason, reason: str) -> DrainedJob:
+def stuck_job(seen: JobSeen, obstacle: ObstacleReason, reason: str, would_fit: str | None = None) -> DrainedJob:
     move = seen.under_way
-    return entry(seen, "stuck", reason, None if move is None else move.name).model_copy(update={"obstacle": obstacle})
+    stuck = entry(seen, "stuck", reason, None if move is None else move.name)
+    return stuck.model_copy(update={"obstacle": obstacle, "would_fit": would_fit})
 
 
 def evicted_job(seen: JobSeen) -> DrainedJob:

@@ -10,7 +10,7 @@ from rmctl.controllers import placement_requests
 from rmctl.controllers.fleet.view import node_of
 from rmctl.controllers.launch_limits import image_refusals
 from rmctl.controllers.machine_orders import Provisioner
-from rmctl.controllers.messages import missing_pool
+from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.placement_requests import Mate
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.explain.explanation import no_machines, sentence, would_fit
@@ -28,6 +28,8 @@ class Place:
 
     node: str | None
     reason: str = ""
+    would_fit: str | None = None
+    """A change that would help. `reason` includes it."""
 
 
 @dataclass(frozen=True)
@@ -41,11 +43,15 @@ class Plans:
 
 
 def find_places(
-    jobs: Sequence[Job], plans: Plans, nodes: Sequence[str], now: float, known: Mapping[Ref, str] = MappingProxyType({})
+    jobs: Sequence[Job],
+    plans: Plans,
+    nodes: Sequence[str],
+    now: float,
+    known: Mapping[Ref, Place] = MappingProxyType({}),
 ) -> dict[Ref, Place]:
     """The places of the jobs outside of `nodes`. The jobs are planned as if all of them had left these nodes.
 
-    `known` are reasons from earlier plans. One that still holds is repeated with the change that would help.
+    `known` are the results of earlier plans. While a reason holds, the change that would help is not searched again.
     """
     owners = {placement_requests.owner_of(job.ref) for job in jobs}
     drained = [node for name in nodes if (node := plans.fleet.node(name)) is not None]
@@ -53,7 +59,7 @@ def find_places(
     with plans.fleet.without(leaving) as fleet:
         search = _Search(plans, fleet, dict(plans.provisioners), dict.fromkeys(nodes, BEING_DRAINED), now)
         try:
-            return {job.ref: search.find(job, known.get(job.ref, "")) for job in jobs}
+            return {job.ref: search.find(job, known.get(job.ref)) for job in jobs}
         finally:
             for allocation in search.planned:
                 fleet.drop_claim(allocation)
@@ -75,7 +81,7 @@ class _Search:
     """The nodes that were added for new instances, each with its description."""
     helped: int = 0
 
-    def find(self, job: Job, known: str) -> Place:
+    def find(self, job: Job, known: Place | None) -> Place:
         provisioner = self.provisioners.get(job.spec.pool)
         if provisioner is None:
             return Place(None, missing_pool(job.spec.pool, "bundle"))
@@ -90,28 +96,30 @@ class _Search:
             self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
             return Place(self.launched.get(placed.node, placed.node))
         reason = sentence(result) + no_machines(request, self.fleet, limited.policy)
-        if known.startswith(reason):
-            return Place(None, known)
+        if known is not None and known == _no_place(reason, known.would_fit):
+            return known
         if self.helped == MOST_HELPED:
             return Place(None, reason)
         self.helped += 1
-        return Place(None, reason + _help(request, self.fleet, limited.policy))
+        return _no_place(reason, _help(request, self.fleet, limited.policy))
 
     def _request(self, job: Job) -> Request:
         mates = [mate for mate in self.plans.mates.get((job.project, job.spec.bundle), ()) if mate.ref != job.ref]
-        refused = {
-            refusal.node: f"refused the start: {refusal.reason}" for refusal in image_refusals(job.status, self.now)
-        }
+        refused = {refusal.node: refused_start(refusal.reason) for refusal in image_refusals(job.status, self.now)}
         request = placement_requests.request_for(
             job.ref, job.spec, mates, self.fleet, ever_ran=True, excluded={**refused, **self.excluded}, now=self.now
         )
         return replace(request, spare="any")
 
 
-def _help(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+def _no_place(reason: str, change: str | None) -> Place:
+    return Place(None, reason if change is None else f"{reason}. Would fit if {change}", change)
+
+
+def _help(request: Request, fleet: FleetView, policy: PoolPolicy) -> str | None:
     """A change that would give the job a place, if possible one that a command makes."""
     found = would_fit(request, fleet, policy)
     if not found:
-        return ""
+        return None
     helps = next((one for one in found if one.command), found[0])
-    return f". Would fit if {helps.text}" + (f": `{helps.command}`" if helps.command else "")
+    return helps.text + (f": `{helps.command}`" if helps.command else "")

@@ -11,10 +11,10 @@ from typing import Any, Literal
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages, permits
-from rmctl.controllers.kinds.job.clock_status import BY_NEXT_RUN, last_handled, open_run
+from rmctl.controllers.kinds.job.clock_status import last_handled, open_run
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import may_have_started
-from rmctl.controllers.kinds.job.recovery import restart_limit
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, restart_limit
 from rmctl.resources import conditions
 from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339
@@ -28,6 +28,7 @@ WRONG_CLOCK_SECONDS = 86_400.0
 STILL_GOING = "the previous run is still going"
 NO_SERVER = "the server was down or paused"
 BY_PERSON = "by a person"
+BY_NEXT_RUN = "by the next run"
 Ended = Literal["succeeded", "failed", "missed", "stopped"]
 EVENTS = {"succeeded": "RunSucceeded", "failed": "RunFailed", "missed": "RunSkipped"}
 
@@ -55,7 +56,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     builder = _adjusted(builder, schedule)
     if spec.restarted_at not in (None, _clock(builder).restarted_at) and not builder.outdated:
         return _requested(builder)
-    if builder.status.terminal is not None:
+    if builder.status.verdict is not None:
         return builder
     if not spec.active:
         return builder if goes else _closed(builder, "stopped", BY_PERSON)
@@ -64,7 +65,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 def close_failed_run(builder: DecisionBuilder) -> DecisionBuilder:
     """Close the run if an earlier step has ended its instance for good."""
-    return after_end(builder) if builder.status.terminal else builder
+    return after_end(builder) if builder.status.verdict else builder
 
 
 def after_end(builder: DecisionBuilder) -> DecisionBuilder:
@@ -82,7 +83,7 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     if (invalid := _invalid_spec(status)) is not None:
         return _closed(builder, "failed", invalid.message)
     limit = restart_limit(builder.job.spec, builder.view.pool) or 0
-    if status.terminal is None and run.failures <= limit and builder.job.spec.active:
+    if status.verdict is None and run.failures <= limit and builder.job.spec.active:
         return builder
     events = tuple(event for event in builder.events if event.type != "JobDropped")
     return _closed(replace(builder, events=events), "failed", run.detail)
@@ -151,7 +152,8 @@ def _at_due_time(builder: DecisionBuilder, schedule: Schedule, *, goes: bool) ->
     if builder.now - time >= schedule.start_within_seconds:
         return builder if run is not None else _closed(_changed(builder, run=Run(time=time)), "missed", NO_SERVER)
     if run is not None and goes:
-        builder = _fresh(_closed(permits.override(builder, "schedule"), "stopped", BY_NEXT_RUN))
+        builder = _changed(permits.override(builder, "schedule"), run=run.model_copy(update={"replaced": True}))
+        builder = _fresh(_closed(builder, "stopped", BY_NEXT_RUN))
     elif run is not None:
         failed = run.started_at is not None
         builder = _fresh(_closed(builder, "failed" if failed else "missed", run.detail or _obstacle(builder.job)))
@@ -175,10 +177,9 @@ def _opened(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
         consecutive_failures=0,
         owes_restart=False,
         next_start_at=None,
-        excluded_node=None,
-        excluded_reason=None,
         image_digest=None,
         deferred=None,
+        **NO_EXCLUSION,
     )
 
 
@@ -200,8 +201,9 @@ def _closed(builder: DecisionBuilder, outcome: Ended, detail: str) -> DecisionBu
         severity: Literal["Normal", "Warning"] = "Normal" if outcome == "succeeded" else "Warning"
         builder = builder.adding(events=(Event(EVENTS[outcome], _cause(builder.status, run), severity),))
     builder = _changed(builder, run=None, runs=(run, *runs)[:KEPT_RUNS])
-    invalid = builder.status.terminal if _invalid_spec(builder.status) else None
-    return builder.with_status(phase="pending", terminal=invalid, next_start_at=None, owes_restart=False)
+    if _invalid_spec(builder.status) is None:
+        builder = builder.with_status(verdict=None, terminal=None)
+    return builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
 
 
 def _invalid_spec(status: JobStatus) -> Verdict | None:

@@ -13,8 +13,6 @@ from rmctl.resources.records.event import Event
 
 AS_IT_SHOULD_BE = ("Scheduled", "Starting", "Running")
 """Reasons of the Ready condition while a run waits for its time, starts or is going."""
-BY_NEXT_RUN = "by the next run"
-"""The stored detail of a run that `overlap: replace` stopped."""
 
 
 def open_run(status: JobStatus) -> Run | None:
@@ -50,7 +48,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     if status.schedule is None or schedule is None or job.deleting:
         return builder
     clock, events = _with_start(status.schedule, status)
-    coming = None if status.terminal or not job.spec.active else _next_time(job.spec, clock, now)
+    coming = None if status.verdict or not job.spec.active else _next_time(job.spec, clock, now)
     clock = clock.model_copy(update={"next_run_time": coming})
     shown = tuple(_of_run(one, status, clock) if one.type == "Ready" else one for one in status.conditions)
     if coming is not None and (overdue := _overdue(clock)) is not None:
@@ -104,7 +102,7 @@ def _overdue(clock: Clock) -> Condition | None:
     if run is not None and run.skipped:
         message = f"run of {rfc3339(run.time)} has not finished; {counted(run.skipped, 'later run')} skipped"
         return condition("RunOverdue", True, "NotFinished", message)
-    last = next((run for run in clock.runs if run.outcome != "stopped" or run.detail == BY_NEXT_RUN), None)
+    last = next((run for run in clock.runs if run.outcome != "stopped" or run.replaced), None)
     if last is not None and last.outcome == "stopped":
         message = f"run of {rfc3339(last.time)} had not finished when the next run replaced it"
         return condition("RunOverdue", True, "NotFinished", message)

@@ -23,7 +23,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobStatus
+from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
@@ -64,7 +64,9 @@ class DecisionBuilder:
         now = whole_milliseconds(facts.now)
         states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
         status = after_clock_change(job.status, facts.clock_set_at, now)
-        return cls(job, view, facts, now, states, status if status.deferred is None else updated(status, deferred=None))
+        if status.deferred is not None or status.blocker is not None:  # every reconcile decides these anew
+            status = updated(status, deferred=None, blocker=None)
+        return cls(job, view, facts, now, states, status)
 
     @property
     def wanted(self) -> str:
@@ -97,8 +99,11 @@ class DecisionBuilder:
         return changed(self, status=updated(self.status, **fields))
 
     def deferring(self, cause: DisruptionCause, reason: DeferralReason, message: str) -> DecisionBuilder:
-        """Keep the current instance as it is for now. Every reconcile decides that anew."""
+        """Keep the current instance as it is for now."""
         return self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
+
+    def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
+        return self.with_status(blocker=Blocker(reason=reason, message=message))
 
     def requeue_at(self, *times: float | None) -> DecisionBuilder:
         """Reconcile again no later than the earliest of these times, in unix seconds."""

@@ -58,8 +58,8 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
         return False
     state = builder.states[claim.instance]
     if isinstance(state, ENDED):
-        return after_end(builder, claim, state).status.terminal is not None
-    return claim.node in view.ending and evict(builder, claim.node).status.terminal is not None
+        return after_end(builder, claim, state).status.verdict is not None
+    return claim.node in view.ending and evict(builder, claim.node).status.verdict is not None
 
 
 def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.recovery import FAILURE, HOUR, LOSS, RULES
-from rmctl.controllers.kinds.job.resting import refused_by_node
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.resources.kinds.job import Launch
 
@@ -52,7 +51,7 @@ def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
 
 def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
     status, last = builder.status, builder.status.last_exit
-    refused = refused_by_node(builder) and status.excluded_node == launch.node
+    refused = status.excluded_cause == "refused" and status.excluded_node == launch.node
     if refused or any(refusal.node == launch.node for refusal in status.refusals):
         return Launch(node=launch.node, used_up_at=builder.now)
     if last is None or last.node != launch.node:

@@ -19,8 +19,6 @@ RECOVERING = "recovering from this node"
 """Why the placer avoids the node on which a job has just failed."""
 UNHEARD = "its agent has not connected since the server started"
 """Why the placer avoids a node that may be down."""
-REFUSED = "refused the start: "
-"""Prefix of the reason for avoiding a node whose agent refused to start the job."""
 
 REMEDIES = {
     "NoProgram": "Install what is missing on one of them",
@@ -36,7 +34,7 @@ NEW_INSTANCE_REMEDY = (
 def waiting_for_start(job: Job, status: JobStatus) -> str:
     """Between an exit, or a refused start, and the next start."""
     start = f"next start at {utc_time(status.next_start_at or 0)}"
-    if (status.excluded_reason or "").startswith(REFUSED):
+    if status.excluded_cause == "refused":
         return f"is placed again: {status.excluded_node} {status.excluded_reason}, {start}"
     exit_ = "exited" if status.last_exit is None else last_exit(status.last_exit)
     state = "keeps crashing" if status.consecutive_failures > 1 else "is restarting"
@@ -52,14 +50,18 @@ def waiting_for_start(job: Job, status: JobStatus) -> str:
     return f"{state}: {exit_}, {start}. {budget}."
 
 
-def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
-    """`mytool: No such file or directory on node-a and node-b`, and the way out."""
+def describe_refusals(refusals: Sequence[Refusal]) -> str:
+    """`mytool: No such file or directory on node-a, node-b`"""
     nodes: dict[str, list[str]] = {}
     for refusal in refusals:
         nodes.setdefault(refusal.reason, []).append(refusal.node)
-    problems = "; ".join(f"{reason} on {', '.join(names)}" for reason, names in nodes.items())
+    return "; ".join(f"{reason} on {', '.join(names)}" for reason, names in nodes.items())
+
+
+def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
+    """The refusals and their remedy."""
     remedy = NEW_INSTANCE_REMEDY if any(refusal.machine_image for refusal in refusals) else REMEDIES[cause_of(refusals)]
-    return f"{problems}. {remedy}; `rmctl restart {display_name(job)}` tries again at once"
+    return f"{describe_refusals(refusals)}. {remedy}; `rmctl restart {display_name(job)}` tries again at once"
 
 
 def cause_of(refusals: Sequence[Refusal]) -> str:
@@ -73,7 +75,7 @@ def restart_limit_reached(cause: str, allowed: int, restarts: tuple[float, ...])
     """The terminal verdict on a job; `restarts` are the unix seconds of those in the last hour."""
     times = ", ".join(map(utc_time, restarts))
     used = f"all {allowed} restarts of the last hour are used ({times})" if restarts else "its restart limit is 0"
-    return Verdict("RestartCeiling", f"{cause}; {used}")
+    return Verdict(reason="RestartCeiling", message=f"{cause}; {used}")
 
 
 def exit_status(code: int | None, signal_number: int | None) -> str:

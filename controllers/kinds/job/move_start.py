@@ -111,7 +111,7 @@ def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuil
         builder = move_steps.end(builder, "aborted", "it was running to completion, and is evicted instead")
         evicted = permits.override(builder, "eviction")
         evicted = ends.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
-        return evicted.with_status(excluded_node=move.source_node, excluded_reason=LEAVES)
+        return evicted.with_status(excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=LEAVES)
     coming = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == answer.job.ref)
     if answer.reason == "LastReady" and not coming and move_steps.has_waited_for_place(builder):
         return move_steps.end(builder, "aborted", reason)

@@ -13,10 +13,10 @@ from rmctl.controllers.kinds.job import group, instances, launches, messages, ru
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.messages import display_name
-from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, known_refusals
-from rmctl.controllers.kinds.job.resting import refused_by_node, rest
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, SPACING_SECONDS, known_refusals
+from rmctl.controllers.kinds.job.resting import rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
-from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.kinds.job.view import RECORDED_FIELDS, placement_request
 from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
@@ -36,7 +36,7 @@ from rmctl.placement.explain.explanation import after_lost_races, drawn, no_mach
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.devices import Booking
-from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
+from rmctl.resources.kinds.job import Job, TakenFrom
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -66,6 +66,8 @@ class _Failure(NamedTuple):
     problem: str
     stuck: bool = False
     """Neither time nor other jobs will help."""
+    rejection: str = ""
+    """Why the node that the job is pinned to does not take it."""
 
 
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
@@ -116,7 +118,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
     waiting = builder.with_status(
         **{
             name: getattr(pending, name)
-            for name in ("phase", "conditions", "plans", "planned_at", "waiting_since", "node")
+            for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "node")
         },
         instance_id=claim.instance,
         observed_generation=pending.observed_generation,
@@ -202,12 +204,14 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
             failure = _Failure(answer.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
         else:
             more = own_ports(request, fleet) + own_reservations(request, fleet, policy)
-            problem = _why_bound(request, fleet, policy) or _lacks_engines(builder, fleet, policy)
+            rejection = _pin_rejection(request, fleet, policy)
+            problem = _why_bound(request, rejection) or _lacks_engines(builder, fleet, policy)
             failure = _Failure(
                 answer.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
                 problem or f"{payload['sentence']}{more}{no_machines(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
+                rejection,
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
 
@@ -236,15 +240,18 @@ def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(data_node=None).adding(events=(event,))
 
 
-def _why_bound(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Why the only node on which a job may run does not take it; empty if others are allowed."""
+def _pin_rejection(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+    """Empty unless the job is pinned to a node that exists."""
+    if request.pin is None or fleet.node(request.pin) is None:
+        return ""
+    rejections = plan(request, fleet, policy).rejections
+    return next((rejection.text for rejection in rejections if rejection.node == request.pin), "has no place for it")
+
+
+def _why_bound(request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
-    if fleet.node(request.pin) is None:
-        return f"is bound to {request.pin}, and there is no such node"
-    found = plan(request, fleet, policy).rejections
-    text = next((one.text for one in found if one.node == request.pin), "has no place for it")
-    return f"is bound to {request.pin}, which {text}"
+    return f"is bound to {request.pin}, " + (f"which {rejection}" if rejection else "and there is no such node")
 
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:
@@ -283,6 +290,7 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
 def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
     """Everything that `controllers/planning/replay.py` needs, beside the logs, to make this decision again."""
     settings = builder.view.scheduling.to_document()
+    recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS)
     return {
         "seed": builder.facts.seed,
         "now": builder.now,
@@ -292,16 +300,8 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         **({"soldOut": [one.__dict__ for one in builder.view.supply.sold_out]} if builder.view.supply.sold_out else {}),
         **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
         **current_catalogs.replay_inputs(builder.view.supply.catalogs),
-        "status": _remembered(builder.status),
+        "status": {name: value for name, value in recorded.items() if value != []},
     }
-
-
-def _remembered(status: JobStatus) -> dict[str, object]:
-    """The fields of the status that a request to the placer depends on."""
-    known = status.model_dump(include={"excluded_node", "excluded_reason", "ever_ran"})
-    refusals = [refusal.model_dump(mode="json") for refusal in status.refusals]
-    launched = [launch.model_dump(mode="json") for launch in status.launches]
-    return {**known, **({"refusals": refusals} if refusals else {}), **({"launches": launched} if launched else {})}
 
 
 def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[str, object]) -> DecisionBuilder:
@@ -320,8 +320,6 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
         restarts=restarts,
         owes_restart=False,
         next_start_at=None,
-        excluded_node=None,
-        excluded_reason=None,
         waiting_since=None,
         planned_at=None,
         plans=0,
@@ -334,6 +332,7 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
         devices=() if awaited else tuple(atom.id for atom in answer.devices),
         reservation=reservation_of(answer),
         gpu_index=None if awaited else gpu_index(answer),
+        **NO_EXCLUSION,
     )
     claim = Reserve(claim_for(builder, answer, str(instance)), request.labels)
     placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_wake(builder))
@@ -385,15 +384,14 @@ def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Alloca
 
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:
     """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one."""
-    code, reason, problem, stuck = failure
-    avoided_once = refused_by_node(builder) and builder.status.excluded_node is not None
+    code, reason, problem, stuck, rejection = failure
+    avoided_once = builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
     recorded = builder.status.planned_at == builder.now
     waiting = _pending(builder).with_status(
         plans=builder.status.plans + (not recorded),
         planned_at=builder.now,
         next_start_at=None,
-        excluded_node=None if avoided_once else builder.status.excluded_node,
-        excluded_reason=None if avoided_once else builder.status.excluded_reason,
+        **(NO_EXCLUSION if avoided_once else {}),
     )
     event = None
     if not recorded:
@@ -402,6 +400,10 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     refusals = known_refusals(builder.status, builder.now)
     lacking = messages.missing_program(builder.job, refusals) if stuck else ""
     cause = messages.cause_of(refusals)
+    if stuck:
+        waiting = waiting.blocked_by(cause, messages.describe_refusals(refusals))
+    elif rejection:
+        waiting = waiting.blocked_by("NoFit", rejection)
     return waiting.report(
         condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),

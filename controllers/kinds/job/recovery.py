@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.launch_limits import image_refusals
+from rmctl.controllers.messages import refused_start
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.kinds.pool import Pool
@@ -22,7 +23,7 @@ from rmctl.resources.records.effect import (
     EffectRecord,
 )
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import ExitCause, legacy_cause
+from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause, legacy_cause
 
 SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Between an exit and the next start, by failures in a row; the last one repeats."""
@@ -31,6 +32,7 @@ STEADY_SECONDS = 600.0
 HOUR = 3600.0
 DEFAULT_RESTART_LIMIT = 6
 MOST_REFUSALS = 20
+NO_EXCLUSION = dict.fromkeys(("excluded_node", "excluded_cause", "excluded_reason"))
 Counter = Literal["failed", "lost", "reclaimed", "moved"]
 """A total in `status.restarts`."""
 
@@ -50,10 +52,7 @@ class Rule(NamedTuple):
 FAILURE = Rule("failed", limited=True, backoff=True, severity="Warning")
 LOSS = Rule("lost", limited=True, severity="Warning")
 RULES: dict[ExitCause, Rule] = {
-    "exited": FAILURE,
-    "probeFailed": FAILURE,
-    "outOfMemory": FAILURE,
-    "shimLost": FAILURE,
+    **dict.fromkeys(FAILURE_CAUSES, FAILURE),
     "internalError": Rule(backoff=True, severity="Warning"),
     "nodeLost": LOSS,
     "fenced": LOSS,
@@ -97,9 +96,8 @@ def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: flo
     status = recovery.status
     if rule is FAILURE:  # the first restart avoids the node on which the job failed
         avoid = status.phase == "backoff" and status.consecutive_failures == 1
-        status = updated(
-            status, excluded_node=last.node if avoid else None, excluded_reason=messages.RECOVERING if avoid else None
-        )
+        exclusion = {"excluded_node": last.node, "excluded_cause": "failed", "excluded_reason": messages.RECOVERING}
+        status = updated(status, **(exclusion if avoid else NO_EXCLUSION))
     event = Event("JobUpdated", end.summary, rule.severity, {"node": last.node, "attempt": last.attempt})
     return Recovery(status, (event, *recovery.events))
 
@@ -145,13 +143,14 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, 
         return Recovery(status)
     reason, event = start.error or start.code or "no reason given", rejection_event(start)
     if start.code == INVALID_SPEC:
-        recovery = _give_up(job, status, Verdict("InvalidSpec", reason))
+        recovery = _give_up(job, status, Verdict(reason="InvalidSpec", message=reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
     status = updated(
         status,
         next_start_at=now + SPACING_SECONDS[0],
         excluded_node=start.target,
-        excluded_reason=f"{messages.REFUSED}{reason}",
+        excluded_cause="refused",
+        excluded_reason=refused_start(reason),
     )
     return Recovery(with_refusal(status, start, now, machine_image), (event,), start.target)
 
@@ -187,7 +186,7 @@ def _restart_or_give_up(job: Job, status: JobStatus, end: End, pool: Pool | None
     spec, rule = job.spec, RULES[end.exit.cause]
     spared = rule.spares_services and not spec.runs_to_completion
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not spared:
-        return _give_up(job, status, Verdict("Dropped", f"{end.summary}; onRuntimeFailure is drop"))
+        return _give_up(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
         status = _counted(status, rule.counter)
     if not spec.active or spec.placing_stopped or not (rule.limited or rule.backoff):
@@ -218,7 +217,13 @@ def _counted(status: JobStatus, counter: Counter) -> JobStatus:
 def _give_up(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
     """An essential job past its restart limit breaks its bundle, which reports that; otherwise the job is dropped."""
     dropped = updated(
-        status, phase="dropped", terminal=verdict.encode(), next_start_at=None, owes_restart=False, excluded_node=None
+        status,
+        phase="dropped",
+        verdict=verdict,
+        terminal=f"{verdict.reason}: {verdict.message}",
+        next_start_at=None,
+        owes_restart=False,
+        excluded_node=None,
     )
     breaks_bundle = verdict.reason == "RestartCeiling" and job.spec.requirements.essential
     events = () if breaks_bundle else (Event("JobDropped", verdict.message, "Warning"),)
@@ -290,9 +295,8 @@ def with_new_run(job: Job, status: JobStatus) -> JobStatus:
         without_failures(job, status),
         run_fingerprint=run_fingerprint(job.spec),
         next_start_at=None,
-        excluded_node=None,
-        excluded_reason=None,
         image_digest=None,
+        **NO_EXCLUSION,
     )
 
 
@@ -305,10 +309,11 @@ def without_failures(job: Job, status: JobStatus) -> JobStatus:
         refusals=(),
         launches=(),
         machines_at=(),
+        verdict=None,
         terminal=None,
         owes_restart=False,
         failed_replacement=None,
-        phase="pending" if status.terminal else status.phase,
+        phase="pending" if status.verdict else status.phase,
     )
 
 

@@ -37,9 +37,8 @@ def rest(builder: DecisionBuilder) -> DecisionBuilder | None:
 
 
 def _dropped(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
-    reason, message = verdict
-    ready = condition("Ready", False, "Dropped", f"is given up: {message}")
-    stalled = (reason, fix_and_restart(message, builder.job.belongs_to))
+    ready = condition("Ready", False, "Dropped", f"is given up: {verdict.message}")
+    stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to))
     return builder.with_status(phase="dropped").report(ready, stalled=stalled)
 
 
@@ -68,7 +67,7 @@ def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> D
 
 def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     """Keep the last instance's claim for the next start, unless its node is silent, is drained or refused the start."""
-    refused = refused_by_node(builder)
+    refused = builder.status.excluded_cause == "refused"
     left = {c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_drained(builder, c.node)}
     kept = [claim for claim in builder.ended_claims if not refused and claim.node not in left]
     released = tuple(Release(claim.id) for claim in builder.ended_claims if claim not in kept)
@@ -81,8 +80,3 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     return waiting.with_status(phase="backoff", node=node, waiting_since=None).report(
         ready, placed_on=placed_on, next_pass=start
     )
-
-
-def refused_by_node(builder: DecisionBuilder) -> bool:
-    """Whether the last start was refused by the agent of its node."""
-    return (builder.status.excluded_reason or "").startswith(messages.REFUSED)

@@ -8,7 +8,7 @@ from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job import addresses, awaited_devices, clock_status, effects, group, instances, launches
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
-from rmctl.controllers.kinds.job.stopping import blocking_instances, silent_condition, wait_for_stop
+from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
@@ -133,6 +133,7 @@ def _wait_for_outcome(builder: DecisionBuilder, claim: Allocation, start: Effect
     way_out = f"run `{command}` with `--adopt {claim.instance}` if it started, with `--absent` if not"
     needs_person_at = (start.started_at or start.created_at) + UNKNOWN_SECONDS
     stuck = builder.now >= needs_person_at
+    builder = builder.blocked_by("EffectUnknown", message)
     return builder.report(
         condition("Ready", False, "EffectUnknown", message),
         placed_on=claim.node,
@@ -171,6 +172,8 @@ def _report_instance(builder: DecisionBuilder, claim: Allocation, row: Instance)
     ):
         event = Event("JobUpdated", _became_ready(row))
         builder = builder.adding(events=(event,), wake=group.jobs_to_follow(builder, claim.node))
+    if runs and node.silent:
+        builder = builder.blocked_by("NodeSilent", describe_silence(builder, claim.instance, claim.node))
     silent = silent_condition(builder, claim.instance, claim.node, "runs on" if runs else "starts on")
     return builder.report(silent or _ready(builder.job, row, claim.node), placed_on=claim.node)
 

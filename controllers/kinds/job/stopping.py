@@ -149,8 +149,11 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     if not live:
         return _deleted(builder)
     node = live[0].node
-    cause = _silent_node(builder, live[0]) if view.node(node).silent else ""
-    ready = condition("Ready", False, "Deleting", f"is being deleted: stops on {node}{cause}")
+    progress = f"stops on {node}"
+    if view.node(node).silent:
+        progress += _silent_node(builder, live[0])
+        builder = builder.blocked_by("Deleting", progress)
+    ready = condition("Ready", False, "Deleting", f"is being deleted: {progress}")
     return builder.with_status(phase="stopping", node=node, next_start_at=None).report(
         ready, placed_on=holders[0].node if holders else None, next_pass=_next_check(builder, live)
     )
@@ -169,24 +172,26 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:
     """Ready of a job on a silent or lost node: Unknown. None if the node is heard."""
-    state = builder.view.node(node)
-    if not state.silent:
+    if not builder.view.node(node).silent:
         return None
-    if state.lost:
-        unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
-        message = f"{verb} {node}, which is lost{unfenced}; waits for its return, or for {give_up_node(node)}"
-    else:
-        message = f"{verb} {node}, which has been silent since {utc_time(state.silent_since or builder.now)}"
-    return condition("Ready", None, "NodeSilent", message)
+    return condition("Ready", None, "NodeSilent", f"{verb} {node}, which {describe_silence(builder, instance, node)}")
+
+
+def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
+    """The state of a silent or lost node, as a clause that follows its name."""
+    state = builder.view.node(node)
+    if not state.lost:
+        return f"has been silent since {utc_time(state.silent_since or builder.now)}"
+    unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
+    return f"is lost{unfenced}; waits for its return, or for {give_up_node(node)}"
 
 
 def _silent_node(builder: DecisionBuilder, live: LiveInstance) -> str:
     """The end of a message on an instance that has to stop on a node that does not answer: what it waits for."""
     command = give_up_node(live.node)
-    unfenced = _unfenced(builder, live.instance)
     if builder.view.node(live.node).lost:
-        return f", which is lost{f'; {UNFENCED}' if unfenced else ''}; waits for its return, or for {command}"
-    if builder.job.spec.on_disconnect == "hold" or unfenced:
+        return f", which {describe_silence(builder, *live)}"
+    if builder.job.spec.on_disconnect == "hold" or _unfenced(builder, live.instance):
         return f", which is silent; waits for its return, or for {command}"
     return f", which is silent; waits until the node counts as lost, or for {command}"
 

@@ -15,8 +15,9 @@ from rmctl.controllers.kinds.job import clock, ends, messages, move_start, moves
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
 from rmctl.controllers.kinds.job.instances import ENDED, Running
-from rmctl.controllers.kinds.job.recovery import updated, with_new_run, without_failures
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, updated, with_new_run, without_failures
 from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.messages import refused_start
 from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import no_machines
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
@@ -134,6 +135,7 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     ]
     node, problem = _find_node(builder, pulled, refusals)
     if problem and refusals:
+        builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
         return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
     if problem:
         return builder.deferring(cause, "NoFit", f"there is no place for the new one: {problem}"), None
@@ -160,8 +162,8 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
     job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
     assert view.pool is not None
     assert claim is not None
-    lacking = {refusal.node: f"{messages.REFUSED}{refusal.reason}" for refusal in refusals}
-    status = updated(builder.status, refusals=(), excluded_node=None, excluded_reason=None)
+    lacking = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
+    status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     policy = view.provisioner(view.pool).policy
     leaving = [*_claims_being_replaced(builder), *_claims_of_followers(builder, claim.node)]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.kinds.job.recovery import known_refusals, last_exit_of, recent_refusals
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.machine_orders import Provisioner
-from rmctl.controllers.messages import missing_secret
+from rmctl.controllers.messages import missing_secret, refused_start
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
@@ -42,6 +42,8 @@ RECONNECT_SECONDS = 10.0
 COMING = frozenset({"starting", "running", "stopping", "backoff"})
 """Phases of a job that is probably ready soon."""
 NEW_INSTANCE_SECONDS = 3600.0
+RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches"}
+"""The status fields that are recorded with a scheduling decision, so that it can be replayed."""
 REFUSED_RETRY_SECONDS = 300.0
 """A node without the job's program is tried again after this long, if no other node has a place."""
 
@@ -189,7 +191,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         scheduling=reader.scheduling(),
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
-        failed_essential=next((other for other in essentials if other.status.terminal and _is_current(other)), None),
+        failed_essential=next((other for other in essentials if other.status.verdict and _is_current(other)), None),
         neighbours=tuple(
             (other, _observe_instances(other, reader))
             for other in essentials
@@ -365,7 +367,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     waits = (
         status.phase == "pending"
         and job.spec.active
-        and not (job.spec.placing_stopped or job.deleting or status.terminal)
+        and not (job.spec.placing_stopped or job.deleting or status.verdict)
     )
     planned = status.plans or conditions.find(status.conditions, "Unschedulable") is not None
     ready = conditions.find(status.conditions, "Ready")
@@ -405,16 +407,16 @@ def placement_request(
         {} if status.excluded_node is None else {status.excluded_node: status.excluded_reason or messages.RECOVERING}
     )
     lost = dict(lost_races or {})
-    again = frozenset(avoided) if status.excluded_reason == messages.RECOVERING else frozenset()
+    again = frozenset(avoided) if status.excluded_cause == "failed" else frozenset()
     refusals = status.refusals if now is None else known_refusals(status, now)
-    refused = {refusal.node: f"{messages.REFUSED}{refusal.reason}" for refusal in refusals}
+    refused = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
     if status.plans or not again:
         again |= view.unheard - refused.keys()
     if now is not None and status.plans:
         # More retries would keep a cloud instance from ever becoming idle.
         retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
         again |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
-    if (status.excluded_reason or "").startswith(messages.REFUSED):
+    if status.excluded_cause == "refused":
         again |= {launch.node for launch in status.launches if launch.node in avoided} - refused.keys()
     return placement_requests.request_for(
         job.ref,

@@ -107,9 +107,9 @@ class ReservationController:
             moved = _leave_drained_nodes(resource, view, facts, now)
             return moved or _report_booking(resource, view, view.allocations, now)
         if status.phase == "expired" and current:
-            before = conditions.find(status.conditions, "Booked")
+            ready, before = (conditions.find(status.conditions, type_) for type_ in ("Ready", "Booked"))
             message = ENDED if before is None else before.message
-            return _expire(resource, view, message, booked=message == ENDED)
+            return _expire(resource, view, message, booked=ready is None or ready.status == "True")
         _, end = resource.window(now)
         if end is not None and end <= now:
             booked = bool(view.allocations)

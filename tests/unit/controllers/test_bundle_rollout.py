@@ -10,8 +10,9 @@ import pytest
 from rmctl.controllers.kinds.bundle.view import Neighbours
 from rmctl.controllers.rollout_jobs import policy_of
 from rmctl.controllers.undo_rules import Change
+from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Rollout
-from rmctl.resources.kinds.job import Deferral, LastExit, Permit
+from rmctl.resources.kinds.job import Blocker, Deferral, LastExit, Permit
 from rmctl.resources.kinds.job_files import digest_of
 from rmctl.resources.kinds.rollout import Halt, Suspension
 from rmctl.resources.records.event import Event
@@ -129,8 +130,8 @@ def test_a_backup_without_a_place_says_so_and_what_would_help() -> None:
 def test_a_deletion_that_waits_for_a_silent_node_tells_the_way_out() -> None:
     on = BundleStage.of().up()
     on.bundle = replace(on.bundle, deletion_timestamp=on.now)
-    told = "is being deleted: stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
-    on.job("ch.primary.web", "stopping", (False, "Deleting"), message=told)
+    cause = "stops on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`"
+    on.job("ch.primary.web", "stopping", (False, "Deleting"), blocker=Blocker(reason="Deleting", message=cause))
     on.jobs["ch.primary.web"] = replace(on.jobs["ch.primary.web"], deletion_timestamp=on.now)
     on.run()
     said = on.said()
@@ -160,6 +161,15 @@ def test_a_crash_of_a_changed_job_stalls_the_bundle_and_says_what_would_help() -
     advice = "Apply a fix, go back with `rmctl undo bundle/ch`, or continue anyway with `rmctl promote bundle/ch`"
     assert on.said("Stalled") == ("True", "RolloutFailed", f"{problem}; 2 of 3 jobs unchanged. {advice}")
     assert decision.events == (Event("RolloutFailed", problem, "Warning"),)
+
+
+def test_a_stuck_job_halts_the_rollout_with_its_cause_but_without_its_remedy() -> None:
+    on = three().change(a_job_entry(count=3, command=["new"]))
+    on.run()
+    stalled = condition("Stalled", True, "NoProgram", "not found. Check PATH on node-a. Install it")
+    blocker = Blocker(reason="NoProgram", message="not found. Check PATH on node-a")
+    on.seen().job("ch.primary.web", "pending", conditions=(stalled,), blocker=blocker)
+    assert on.run().events == (Event("RolloutFailed", f"ch/primary/web: {blocker.message}", "Warning"),)
 
 
 def test_the_loss_of_a_node_does_not_halt() -> None:

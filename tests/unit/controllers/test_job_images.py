@@ -86,6 +86,7 @@ def test_a_tag_that_does_not_exist_interrupts_nothing_and_needs_a_person() -> No
     problem += "`rmctl restart ch/primary/web` tries again at once"
     assert on.said() == ("False", "NoImage", f"runs on {home} with its old spec: {problem}")
     assert on.said("Stalled") == ("True", "NoImage", problem)
+    assert on.job.blocker_for("NoImage") == f"{NONE_SUCH} on {home}, {'node-b' if home == 'node-a' else 'node-a'}"
     assert (on.instance_id, on.job.status.kept) == (first, True)
     on.spec(image=OLD).run()
     assert (on.instance_id, on.said()) == (first, ("True", "Running", f"runs on {home}"))
@@ -206,6 +207,7 @@ def test_a_bound_job_runs_on_its_node_only_and_says_why_it_waits() -> None:
     on.ended()
     on.state("node-b", silent=True).after(5).run()
     assert on.said() == ("False", "NoFit", "waits for a place: is bound to node-b, which is unreachable")
+    assert on.job.blocker_for("NoFit") == "is unreachable"
 
 
 def test_a_job_that_is_bound_to_an_unknown_node_says_so() -> None:

@@ -257,6 +257,7 @@ def test_a_start_of_unknown_outcome_says_what_settles_it() -> None:
     on.after(60).run()
     stalled = on.condition("Stalled")
     assert stalled is not None
+    assert on.job.blocker_for(stalled.reason) == on.condition("Ready").message
     command = "`rmctl effects resolve u-1:start/1/1 --reason WHY`"
     assert stalled.message.endswith(f"run {command} with `--adopt u-1.1.1` if it started, with `--absent` if not")
 

@@ -98,8 +98,9 @@ def test_hold_waits_for_the_node_or_for_a_persons_word() -> None:
         "NodeSilent",
         "runs on node-a, which is lost; waits for its return, or for `rmctl node lost node-a`",
     )
+    assert on.job.blocker_for("NodeSilent") == "is lost; waits for its return, or for `rmctl node lost node-a`"
     on.state("node-a", given_up=True).run()
-    assert (on.job.status.node, on.job.status.restarts.lost) == ("node-b", 1)
+    assert (on.job.status.node, on.job.status.restarts.lost, on.job.status.blocker) == ("node-b", 1, None)
 
 
 @pytest.mark.req("F128", "FA6")
@@ -178,6 +179,7 @@ def test_deleting_on_a_silent_node_waits_and_on_a_lost_one_does_not() -> None:
     silent(on).settle()
     way_out = "waits until the node counts as lost, or for `rmctl node lost node-a`"
     assert on.said() == ("False", "Deleting", f"is being deleted: stops on node-a, which is silent; {way_out}")
+    assert on.job.blocker_for("Deleting") == f"stops on node-a, which is silent; {way_out}"
     lost(on).run()
     assert (on.gone, on.allocations) == (True, {})
 
@@ -221,7 +223,7 @@ def test_an_instance_without_a_fence_is_not_replaced_once_the_rule_is_stop() -> 
         ),
     )
     on.state("node-a", given_up=True).run()
-    assert (on.job.status.node, on.job.status.restarts.lost) == ("node-b", 1)
+    assert (on.job.status.node, on.job.status.restarts.lost, on.job.status.blocker) == ("node-b", 1, None)
 
 
 def test_another_run_waits_for_an_older_one_without_a_fence() -> None:

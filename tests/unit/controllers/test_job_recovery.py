@@ -334,6 +334,7 @@ def test_a_program_that_every_node_lacks_needs_a_person_and_is_tried_again_after
     problem += "`rmctl restart ch/primary/web` tries again at once"
     assert on.said("Stalled") == ("True", "NoProgram", problem)
     assert on.said() == ("False", "NoProgram", f"cannot start: {problem}")
+    assert on.job.blocker_for("NoProgram") == f"{MISSING} on node-a, node-b"
     assert on.cited[-1].message == "noProgram"
     on.after(280).run()
     assert on.job.status.phase == "pending"

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.controllers.kinds.job.recovery import FAILURE, RULES
 from rmctl.controllers.rollout import Failure, Policy
-from rmctl.controllers.rollout_jobs import FAILURE_CAUSES
 from rmctl.resources.kinds.rollout import Halt, RolloutProgress, Suspension
 from tests.support.rollout_stage import RolloutStage
 
@@ -78,10 +76,6 @@ def test_an_excused_crash_stays_excused() -> None:
     stage.run()
     stage.set("a", failure=Failure(1, "exit 1", excused=True)).run()
     assert stage.set("a", failure=Failure(1, "exit 1")).ready("a").run() == ("b",)
-
-
-def test_only_the_causes_that_count_as_failures_halt() -> None:
-    assert {cause for cause, rule in RULES.items() if rule is FAILURE} == FAILURE_CAUSES
 
 
 def test_a_change_of_another_group_does_not_release_a_version_that_has_crashed() -> None:

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.node_service import NodeServiceController, ServiceV
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
+from rmctl.resources.kinds.job import Blocker, Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node, NodeSpec, NodeStatus
 from rmctl.resources.kinds.node_service import NodeService, NodeServiceSpec, NodeServiceStatus, ServiceRollout
 from rmctl.resources.kinds.template import TemplateSpec
@@ -97,7 +97,8 @@ class Stage:
 
     def waits(self, node: str) -> Stage:
         why = f"waits for a place: is bound to {node}, which has port 9100/tcp in use"
-        return self.report(node, condition("Ready", False, "NoFit", why), phase="pending")
+        blocker = Blocker(reason="NoFit", message="has port 9100/tcp in use")
+        return self.report(node, condition("Ready", False, "NoFit", why), phase="pending", blocker=blocker)
 
     def report(self, node: str, *found: Any, **fields: Any) -> Stage:
         """The job has seen its present spec."""

@@ -136,7 +136,9 @@ def test_an_override_of_reservations_is_passed_on() -> None:
 
 @pytest.mark.req("F151", "F157", "FA15")
 def test_the_question_of_a_failed_job_leaves_its_node_out_with_a_second_chance() -> None:
-    status = JobStatus(excluded_node="a", excluded_reason="recovering from this node", ever_ran=True)
+    status = JobStatus(
+        excluded_node="a", excluded_cause="failed", excluded_reason="recovering from this node", ever_ran=True
+    )
     request = placement_request(a_job(), status, JobView(), FleetView(), {"b": "b has not enough free vcpu"})
     assert request.excluded == {"a": "recovering from this node", "b": "b has not enough free vcpu"}
     assert request.second_chance == {"a"}
@@ -144,7 +146,7 @@ def test_the_question_of_a_failed_job_leaves_its_node_out_with_a_second_chance()
 
 @pytest.mark.req("FA14")
 def test_the_question_of_a_refused_job_leaves_the_refusing_node_out_without_one() -> None:
-    status = JobStatus(excluded_node="a", excluded_reason="refused the start: no room")
+    status = JobStatus(excluded_node="a", excluded_cause="refused", excluded_reason="refused the start: no room")
     assert placement_request(a_job(), status, JobView(), FleetView()).second_chance == frozenset()
 
 

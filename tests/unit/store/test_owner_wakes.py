@@ -10,6 +10,7 @@ import pytest
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import (
+    Blocker,
     Clock,
     Deferral,
     FailedReplacement,
@@ -23,6 +24,7 @@ from rmctl.resources.kinds.job import (
     Restarts,
     Run,
     TakenFrom,
+    Verdict,
 )
 from rmctl.resources.kinds.job_references import Place
 from rmctl.store.write_hooks import concerns_owner
@@ -68,6 +70,7 @@ OTHERS: dict[str, Any] = {
     "owes_restart": True,
     "ever_ran": True,
     "excluded_node": "n",
+    "excluded_cause": "failed",
     "excluded_reason": "failed",
     "refusals": (Refusal(node="n", reason="no program", at=NOW),),
     "machines_at": (7.0,),
@@ -83,6 +86,8 @@ OTHERS: dict[str, Any] = {
     "data_node": "n",
     "image_digest": "sha256:7",
     "history_generation": 7,
+    "verdict": Verdict(reason="Dropped", message="exit 1"),
+    "blocker": Blocker(reason="NoFit", message="is full"),
     "terminal": "Dropped: exit 1",
     "schedule": Clock(runs=(Run(time=7.0, outcome="failed"),)),
     "extra": {"a": "b"},

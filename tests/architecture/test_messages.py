@@ -1,0 +1,81 @@
+"""No code takes a message apart, so rewording one cannot change behaviour."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.architecture.tree import CORE, modules, shown
+
+TEXTS = ("message", "terminal", "detail", "excluded_reason")
+MENTIONS_TEXT = re.compile("|".join(TEXTS))
+STRING_METHODS = {
+    *("partition", "rpartition", "split", "rsplit", "startswith", "endswith"),
+    *("removeprefix", "removesuffix", "replace", "find", "index"),
+}
+REGEX_METHODS = {"match", "fullmatch", "search", "findall", "finditer"}
+EXCEPTIONS = {
+    "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the texts",
+    "resources/deletion.py: clause": "a custom controller's message may repeat the prefix",
+    "controllers/service_jobs.py: in_service": "renames a field path, whatever the words around it",
+}
+
+
+def is_text(node: ast.expr) -> bool:
+    match node:
+        case ast.Attribute(attr=name) | ast.Name(id=name) | ast.Subscript(slice=ast.Constant(value=name)):
+            return name in TEXTS
+        case ast.BoolOp(values=values) | ast.Call(func=ast.Name(id="str"), args=values):
+            return any(map(is_text, values))
+        case ast.Call(func=ast.Attribute(attr="get"), args=[ast.Constant(value=name), *_]):
+            return name in TEXTS
+        case _:
+            return False
+
+
+def parses_text(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(func=ast.Attribute(attr=method, value=subject), args=arguments):
+            is_searched = method in REGEX_METHODS and any(map(is_text, arguments))
+            return is_searched or (method in STRING_METHODS and is_text(subject))
+        case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[subject]):
+            return is_text(subject)
+        case ast.Compare(left=subject, ops=[ast.Eq() | ast.NotEq()], comparators=[other]) if is_text(subject):
+            is_sentence = isinstance(other, ast.Constant) and " " in str(other.value)
+            return is_sentence or ast.unparse(other).rpartition(".")[2].isupper()
+        case _:
+            return False
+
+
+def parsing_functions(source: str) -> Iterator[str]:
+    lines = source.splitlines()
+    for node in ast.walk(ast.parse(source)):
+        is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        if is_function and any(map(MENTIONS_TEXT.search, lines[node.lineno - 1 : node.end_lineno])):
+            yield from [node.name] if any(map(parses_text, ast.walk(node))) else []
+
+
+def test_no_function_parses_a_message() -> None:
+    sources = ((shown(path), path.read_text(encoding="utf-8")) for path in modules(*CORE))
+    parsers = {
+        f"{path}: {name}" for path, text in sources if MENTIONS_TEXT.search(text) for name in parsing_functions(text)
+    }
+    assert parsers == EXCEPTIONS.keys()
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        'ready.message.partition(". ")',
+        '(status.excluded_reason or "").startswith(REFUSED)',
+        'str(ready.get("message")).removeprefix(WAITS)',
+        'WAY_OUT in ready["message"]',
+        "run.detail == messages.BY_NEXT_RUN",
+        "NUMBER.search(status.terminal)",
+    ],
+)
+def test_each_way_of_parsing_is_detected(expression: str) -> None:
+    assert list(parsing_functions(f"def reconcile():\n    return {expression}")) == ["reconcile"]
