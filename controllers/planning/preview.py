@@ -9,8 +9,9 @@ from rmctl.controllers.expansion import BUNDLE_LABEL, Expected, another_run
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.status import gave_up
+from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.reloading import changed_files
-from rmctl.controllers.kinds.job.view import JobView, Sibling, placement_request
+from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, request_for

@@ -9,7 +9,8 @@ from typing import Any
 from rmctl.controllers import placement_requests
 from rmctl.controllers.current_catalogs import replayed_catalogs
 from rmctl.controllers.fleet.view import Fleet, board_of, claim_of, service_of, spare_of
-from rmctl.controllers.kinds.job.view import RECORDED_FIELDS, JobView, Sibling, placement_request
+from rmctl.controllers.kinds.job.placer import RECORDED_FIELDS, placement_request
+from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.machine_orders import with_closed_tiers
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import changes

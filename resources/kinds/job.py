@@ -12,9 +12,11 @@ from rmctl.resources.kinds.job_entry import Names, Requirements, Schedule, Secre
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.kinds.job_references import Place
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
+from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.resource import Resource, Spec, Status
 
+REFUSAL_SECONDS = 3600.0
 Phase = Literal["dormant", "scheduled", "pending", "starting", "running", "stopping", "backoff", "dropped", "completed"]
 
 
@@ -140,6 +142,20 @@ class LastExit(Frozen):
     cause: ExitCause = Field(default_factory=lambda given: legacy_cause(given.get("reason", ""), given.get("code")))
     """Why the instance ended. It decides what follows; the exit code matters only for `exited`. If the server stops
     the instance, the cause is recorded with that decision, and the exit status is added once the node reports it."""
+
+    @classmethod
+    def of(cls, row: Instance) -> LastExit:
+        return cls(
+            at=row.at,
+            code=row.code,
+            signal=row.signal,
+            ran_seconds=row.ran_seconds,
+            node=row.node,
+            instance_key=row.key,
+            attempt=row.attempt,
+            reason=row.reason,
+            cause=row.cause or legacy_cause(row.reason, row.code),
+        )
 
 
 VerdictReason = Literal["Dropped", "RestartCeiling", "InvalidSpec"]
@@ -571,6 +587,9 @@ class JobStatus(Status):
             )
             fields["schedule"] = self.schedule.model_copy(update={"runs": tuple(runs)})
         return self
+
+    def recent_refusals(self, now: float) -> tuple[Refusal, ...]:
+        return tuple(refusal for refusal in self.refusals if now - refusal.at <= REFUSAL_SECONDS)
 
     @property
     def next_attempt(self) -> int:

@@ -9,12 +9,11 @@ from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job import (
     addresses,
-    awaited_devices,
     clock,
-    clock_status,
     delisting,
     ends,
     group,
+    launches,
     leaving,
     moves,
     permits,
@@ -58,11 +57,12 @@ class JobController:
         return builder.decision()
 
 
+def permit_deletion(builder: DecisionBuilder) -> DecisionBuilder:
+    return permits.override(builder, "deletion") if builder.job.deleting else builder
+
+
 def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
-    if builder.job.deleting:
-        builder = permits.override(builder, "deletion")
-    kill = moves.killed_instances(builder) | leaving.killed_instances(builder)
-    return stopping.request_stops(builder, _kept_instances(builder), kill)
+    return stopping.request_stops(builder, kill=moves.killed_instances(builder) | leaving.killed_instances(builder))
 
 
 def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
@@ -91,7 +91,7 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     addresses.follow,
     reloading.advance,
     leaving.leave_failed_machine,
-    awaited_devices.claim_real_ones,
+    launches.claim_reported_devices,
     leaving.leave_drained_node,
     group.follow,
 )
@@ -102,9 +102,11 @@ CONVERGE: tuple[Step, ...] = (
     clock.close_failed_run,
     updates.cancel_pulls,
     ready_lists.follow,
+    permit_deletion,
+    delisting.hold_stops,
     stop_unwanted,
     run_wanted,
-    clock_status.report,
+    clock.report,
     moves.report,
     updates.report,
     delisting.report,
@@ -113,19 +115,15 @@ CONVERGE: tuple[Step, ...] = (
 """Steps that make the nodes run the wanted instance and no other, and then complete the status."""
 
 
-def _kept_instances(builder: DecisionBuilder) -> frozenset[str]:
-    return frozenset() if builder.job.deleting else moves.kept_instances(builder) | {builder.wanted}
-
-
 def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the capacity of instances that the job has left behind in a move."""
-    keep = _kept_instances(builder)
+    keep = builder.kept_instances
     ended = _with_ended_claims(builder).ended_claims
     return builder.adding(claims=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
 
 
 def _with_ended_claims(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the claims whose instances have ended or have never started, except that of a move's target."""
-    claims = (claim for claim in builder.view.allocations if claim.instance not in moves.kept_instances(builder))
+    claims = (claim for claim in builder.view.allocations if claim.instance != builder.move_target)
     ended = tuple(claim for claim in claims if isinstance(builder.states[claim.instance], (*ENDED, NotStarted)))
     return changed(builder, ended_claims=ended)

@@ -23,7 +23,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.placement.filters import DRAINING
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus
+from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
@@ -81,6 +81,22 @@ class DecisionBuilder:
     def wanted_claim(self) -> Allocation | None:
         wanted = self.wanted
         return next((claim for claim in self.view.allocations if claim.instance == wanted), None)
+
+    @property
+    def move_under_way(self) -> Move | None:
+        move = self.status.move
+        return None if move is None or move.over else move
+
+    @property
+    def move_target(self) -> str | None:
+        """The ID of the new instance of a move that is under way."""
+        move = self.move_under_way
+        return None if move is None else move.target
+
+    @property
+    def kept_instances(self) -> frozenset[str]:
+        """The instances that must not be stopped."""
+        return frozenset(() if self.job.deleting else filter(None, (self.wanted, self.move_target)))
 
     @property
     def outdated(self) -> bool:

@@ -28,12 +28,12 @@ RELOAD_SECONDS = 1.0
 SIGNAL_TIMEOUT_SECONDS = 10.0
 
 
-def hold_stops(builder: DecisionBuilder, keep: frozenset[str]) -> DecisionBuilder:
+def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.pendingStops` to the unwanted instances that must not be ordered to stop yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     if not before and not any(user.status.ready_lists for user in builder.view.address_users):
         return builder
-    pending = []
+    keep, pending = builder.kept_instances, []
     for claim in builder.view.allocations:
         state = builder.states[claim.instance]
         if claim.instance not in keep and isinstance(state, Running) and _may_wait(builder, claim, state.row):

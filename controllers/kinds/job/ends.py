@@ -6,7 +6,7 @@ from rmctl.controllers.kinds.job import recovery
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, Exited, InstanceState, NodeLost, StartRefused
 from rmctl.controllers.kinds.job.recovery import End, Recovery
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.exits import ExitCause
@@ -65,7 +65,7 @@ def _is_about_to_fail(builder: DecisionBuilder) -> bool:
 def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
     """Record the exit of an instance that was told to stop."""
     rows = (builder.view.instance(claim.instance) for claim in builder.ended_claims)
-    exits = [recovery.last_exit_of(row) for row in rows if row is not None and not row.alive]
+    exits = [LastExit.of(row) for row in rows if row is not None and not row.alive]
     known = builder.status.last_exit
     if known is not None and known.cause in BY_SERVER:
         same = next((last for last in exits if (last.node, last.attempt) == (known.node, known.attempt)), None)

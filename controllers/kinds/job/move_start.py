@@ -7,11 +7,10 @@ from dataclasses import replace
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import awaited_devices, ends, instances, launches, move_group, move_steps, permits
+from rmctl.controllers.kinds.job import ends, group, instances, launches, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
-from rmctl.controllers.kinds.job.placement import claim_for, gpu_index, placement_event, reservation_of
-from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.placement import FleetView, plan
@@ -126,7 +125,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
         return missing_pool(job.spec.pool, "bundle")
     if builder.facts.conflicts:
         return "other jobs took the capacity while this one was planned"
-    if stays := move_group.why_it_stays(builder, move.source_node):
+    if stays := group.why_it_stays(builder, move.source_node):
         return stays
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     with view.fleet.without(_claims_left_behind(builder)) as fleet:
@@ -156,10 +155,10 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
     """Co-located jobs are planned as if all of them had left the source, and any target that has failed."""
     job, view = builder.job, builder.view
-    group = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in move_group.peers(builder))}
+    owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in group.mates(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
     nodes = map(view.fleet.node, (move_steps.current_move(builder).source_node, *sorted(names)))
-    left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in group]
+    left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
     return list(
         dict.fromkeys((*left, *(claim.allocation_id for claim in builder.claims if isinstance(claim, Release))))
     )
@@ -198,12 +197,12 @@ def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     state = builder.states.get(move.target or "")
     if claim is not None:
         problem = _launch_problem(builder, claim.node)
-        if problem or awaited_devices.have_been_reported(builder, claim):
+        if problem or launches.has_reported_devices(builder, claim):
             return move_steps.start_over(builder).adding(
                 claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
                 events=(Event("JobUpdated", f"does not move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
-    if move.is_replacement or move_group.have_left(builder, move):
+    if move.is_replacement or group.have_left(builder, move):
         return builder
     answer = permits.ask(builder, request_of(builder))
     unusable = is_drained(builder, move.target_node or "") or (isinstance(answer, Wait) and _may_last(answer))
@@ -243,7 +242,7 @@ def request_of(builder: DecisionBuilder) -> Request:
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy == "overlap")
-    if move_group.have_left(builder, move):
+    if group.have_left(builder, move):
         return Request("move", Urgency.OVERRIDE)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
     mates = co_located(builder.job, builder.view.sibling_jobs)
@@ -255,8 +254,8 @@ def request_of(builder: DecisionBuilder) -> Request:
 def _slot(builder: DecisionBuilder) -> MoveSlot:
     """Co-located jobs share one slot."""
     job, spec = builder.job, builder.job.spec
-    mates = {mate.ref for mate in move_group.peers(builder)}
+    mates = {mate.ref for mate in group.mates(builder)}
     grouped = any(slot.taken and slot.job in mates for slot in builder.view.slots)
     exempt = grouped or move_steps.current_move(builder).source_node in builder.view.urgent
-    exempt = exempt or move_group.have_left(builder, move_steps.current_move(builder))
+    exempt = exempt or group.have_left(builder, move_steps.current_move(builder))
     return MoveSlot(job.uid, job.ref, spec.bundle, spec.role, spec.pool, exempt)

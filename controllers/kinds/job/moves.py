@@ -13,7 +13,7 @@ from dataclasses import replace
 from rmctl.controllers import move_rules
 from rmctl.controllers.disruption import Wait, explain
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job import effects, instances, messages, move_group, move_start, move_steps, permits
+from rmctl.controllers.kinds.job import effects, group, instances, messages, move_start, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -27,7 +27,6 @@ from rmctl.controllers.kinds.job.instances import (
 from rmctl.controllers.kinds.job.recovery import (
     FAILURE,
     RULES,
-    last_exit_of,
     rejection_event,
     updated,
     with_new_run,
@@ -35,7 +34,8 @@ from rmctl.controllers.kinds.job.recovery import (
 )
 from rmctl.controllers.move_rules import Seen, TargetState
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.kinds.job import FailedReplacement, Move, MovePhase
+from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
+from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
 
@@ -45,7 +45,7 @@ TRY_AGAIN_SECONDS = 5.0
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin, continue or close the move of a job."""
-    return move_group.wake(_advance(builder))
+    return group.wake_after_step(_advance(builder))
 
 
 def _advance(builder: DecisionBuilder) -> DecisionBuilder:
@@ -58,7 +58,7 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
         if migration is None:
             return builder
         builder = move_start.take_up(builder, migration)
-    if under_way(builder) is not None:  # after that the next one may begin
+    if builder.move_under_way is not None:  # after that the next one may begin
         builder = move_start.refuse_others(builder)
     builder = move_start.give_up_unusable_target(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
@@ -68,20 +68,15 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
     return _go_on(builder)
 
 
-def under_way(builder: DecisionBuilder) -> Move | None:
-    move = builder.status.move
-    return None if move is None or move.over else move
-
-
 def is_past_return(builder: DecisionBuilder) -> bool:
     """Whether the old instance was ordered to stop, and the move has not ended."""
-    move = under_way(builder)
+    move = builder.move_under_way
     return move is not None and move_rules.is_past_return(move.strategy, move.phase)
 
 
 def is_between(builder: DecisionBuilder) -> bool:
     """Whether the old instance stops or has ended, and the new one does not serve yet."""
-    move = under_way(builder)
+    move = builder.move_under_way
     if move is None or not is_past_return(builder):
         return False
     return move.strategy == "stopThenStart" or _target_state(builder, move) == "over"
@@ -102,15 +97,9 @@ def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(phase="starting").report(ready, placed_on=move.target_node)
 
 
-def kept_instances(builder: DecisionBuilder) -> frozenset[str]:
-    """The instances that must not be stopped for the sake of the move, beside the wanted one."""
-    move = under_way(builder)
-    return frozenset() if move is None or move.target is None else frozenset({move.target})
-
-
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """The old instance, if it has not ended within its grace."""
-    move = under_way(builder)
+    move = builder.move_under_way
     late = move is not None and move.phase == "stoppingSource" and move_steps.is_late(move, builder.now)
     return frozenset({move.source}) if move is not None and late else frozenset()
 
@@ -166,7 +155,7 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
     move = move_steps.current_move(builder)
     if phase in ("cutover", "stoppingSource"):
         builder = move_steps.with_fields(builder, ready=True)
-        if not move_group.may_enter(builder, phase):
+        if not group.may_enter(builder, move, phase):
             return builder, False
     if move.phase == "preparing":
         return move_start.take_turn(builder)
@@ -201,7 +190,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -
     rejected = next((record for record in _starts_of_target(builder, move) if record.state == "rejected"), None)
     if image and rejected is not None and not move.is_replacement:
         builder = replace(builder, status=with_refusal(builder.status, rejected, builder.now, image))
-    crashed = isinstance(target, Exited) and RULES[last_exit_of(target.row).cause] is FAILURE
+    crashed = isinstance(target, Exited) and RULES[LastExit.of(target.row).cause] is FAILURE
     if move.is_replacement and phase == "aborted" and (refused or crashed or seen.late):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
     return move_steps.end(builder, phase, reason)
@@ -226,7 +215,7 @@ def _how_it_ended(target: InstanceState | None) -> str:
 def _seen(builder: DecisionBuilder, move: Move) -> Seen:
     source = builder.states.get(move.source)
     pause = builder.view.effects.get(f"pause/{move.number}")
-    follows = move_group.have_left(builder, move) and not builder.job.deleting
+    follows = group.have_left(builder, move) and not builder.job.deleting
     return Seen(
         source_over=source is None or isinstance(source, ENDED),
         target=_target_state(builder, move),
@@ -255,7 +244,7 @@ def _why_not(builder: DecisionBuilder, move: Move) -> str:
 
     An overlapping move may still interrupt a co-located job, whose peers can have failed since the permit was taken.
     """
-    reason = move_steps.why_unwanted(builder) or move_group.why_it_stays(builder, move.source_node)
+    reason = move_steps.why_unwanted(builder) or group.why_it_stays(builder, move.source_node)
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
         return reason
     answer = permits.ask(builder, move_start.request_of(builder))
@@ -279,7 +268,10 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     if not isinstance(state, Running):
         failed = builder.view.node(move.target_node or "").failed_machine
         return "over" if failed else "ordered"
-    row = state.row
+    return _progress_of(builder, move, state.row)
+
+
+def _progress_of(builder: DecisionBuilder, move: Move, row: Instance) -> TargetState:
     apply = builder.view.effects.get(f"apply/{move.number}")
     if apply is not None and apply.state == "applied":
         return "applied"
@@ -317,7 +309,7 @@ def _with_orders(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBu
 
 
 def _effects(builder: DecisionBuilder, move: Move, wanted: frozenset[move_rules.Order]) -> Iterator[Effect]:
-    """The effects of these orders. Stops are ordered by the rest of the pass: see `kept_instances`."""
+    """The effects of these orders. Stops are ordered by the rest of the pass: see `DecisionBuilder.kept_instances`."""
     job = builder.job
     if move.target is not None and move.target_node is not None:
         target = instances.read(move.target)

@@ -6,24 +6,29 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.controllers import current_catalogs, placement_requests
+from rmctl.controllers import current_catalogs
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import group, instances, launches, messages, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.messages import display_name
+from rmctl.controllers.kinds.job.placer import (
+    RECORDED_FIELDS,
+    claim_for,
+    gpu_index,
+    placement_event,
+    placement_request,
+    reservation_of,
+)
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, SPACING_SECONDS, known_refusals
 from rmctl.controllers.kinds.job.resting import rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
-from rmctl.controllers.kinds.job.view import RECORDED_FIELDS, placement_request
 from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.placement import (
     CONTAINER,
     FleetView,
-    Placed,
     PoolPolicy,
     Provision,
     Request,
@@ -35,8 +40,7 @@ from rmctl.placement import (
 from rmctl.placement.explain.explanation import after_lost_races, drawn, no_machines, own_ports, own_reservations
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.devices import Booking
-from rmctl.resources.kinds.job import Job, TakenFrom
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -337,49 +341,6 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
     claim = Reserve(claim_for(builder, answer, str(instance)), request.labels)
     placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_wake(builder))
     return running.order_start(placed, answer.node, [atom.id for atom in answer.devices], status, cite=event)
-
-
-def placement_event(answer: Placed, payload: Mapping[str, object]) -> Event:
-    nodes = payload["nodes"]
-    assert isinstance(nodes, int)
-    reservation = "" if answer.inside is None else f", in its reservation {answer.inside.name}"
-    among = ", a new machine" if payload["outcome"] == "provision" else f" of {counted(nodes, 'node')}"
-    message = f"{answer.node}{among}, tier {answer.tier}{reservation}"
-    return Event("PlacementDecision", message, payload=payload)
-
-
-def gpu_index(answer: Placed) -> int | None:
-    """The position of the first GPU among those of its node."""
-    return next((atom.position for atom in answer.devices if atom.kind == GPU), None)
-
-
-def reservation_of(answer: Placed) -> TakenFrom | None:
-    inside = answer.inside
-    return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
-
-
-def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Allocation:
-    job, spec, inside = builder.job, builder.job.spec, answer.inside
-    amounts = placement_requests.amounts_of(spec)
-    return Allocation(
-        id=instance,
-        uid=job.uid,
-        owner=job.ref,
-        instance=instance,
-        pool=spec.pool,
-        node=answer.node,
-        capacity_milli=amounts.capacity_milli,
-        cores=amounts.cores,
-        memory_mib=amounts.memory_mib,
-        ports=spec.requirements.host_ports,
-        exclusive=placement_requests.exclusive(spec, [sibling.mate for sibling in builder.view.siblings]),
-        devices=tuple(Booking(atom.id, atom.units) for atom in answer.devices),
-        starts_at=builder.now if answer.devices or inside else None,
-        ends_at=None if inside is None else inside.end,
-        inside=None if inside is None else inside.reservation,
-        tenant=None if inside is None else inside.tenant,
-        service=spec.node_service,
-    )
 
 
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:

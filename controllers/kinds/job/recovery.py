@@ -23,7 +23,7 @@ from rmctl.resources.records.effect import (
     EffectRecord,
 )
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause, legacy_cause
+from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
 
 SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Between an exit and the next start, by failures in a row; the last one repeats."""
@@ -103,7 +103,7 @@ def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: flo
 
 
 def reported_end(row: Instance) -> End:
-    return End(last_exit_of(row), messages.exit_and_cause(row))
+    return End(LastExit.of(row), messages.exit_and_cause(row))
 
 
 def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, reason: str, now: float) -> End:
@@ -264,29 +264,10 @@ def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float
     return updated(status, restarts=status.restarts.model_copy(update={"at": restarts}), next_start_at=start)
 
 
-def recent_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
-    """The nodes that were found to lack the job's program within the last hour."""
-    return tuple(refusal for refusal in status.refusals if now - refusal.at <= HOUR)
-
-
 def known_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
     """The recent refusals, and the older ones that still rule out a machine image."""
-    lasting = image_refusals(status, now)
-    return tuple(refusal for refusal in status.refusals if now - refusal.at <= HOUR or refusal in lasting)
-
-
-def last_exit_of(row: Instance) -> LastExit:
-    return LastExit(
-        at=row.at,
-        code=row.code,
-        signal=row.signal,
-        ran_seconds=row.ran_seconds,
-        node=row.node,
-        instance_key=row.key,
-        attempt=row.attempt,
-        reason=row.reason,
-        cause=row.cause or legacy_cause(row.reason, row.code),
-    )
+    known = (*status.recent_refusals(now), *image_refusals(status, now))
+    return tuple(refusal for refusal in status.refusals if refusal in known)
 
 
 def with_new_run(job: Job, status: JobStatus) -> JobStatus:

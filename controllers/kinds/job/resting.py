@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import clock_status, messages
+from rmctl.controllers.kinds.job import clock, messages
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.messages import dormant, fix_and_restart
 from rmctl.resources.conditions import condition
@@ -23,10 +23,10 @@ def rest(builder: DecisionBuilder) -> DecisionBuilder | None:
         return _dormant(resting)
     if spec.placing_stopped:
         return _bundle_broken(resting)
-    between_runs = None if spec.schedule is None else clock_status.resting(resting)
+    between_runs = None if spec.schedule is None else clock.resting(resting)
     if between_runs is not None:
         return between_runs
-    start = clock_status.start_time(spec, status)
+    start = clock.start_time(spec, status)
     if start is not None:
         lead_seconds = 0.0 if builder.view.pool is None else builder.view.pool.spec.lead_seconds
         if builder.now < start - lead_seconds:

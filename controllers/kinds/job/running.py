@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import addresses, awaited_devices, clock_status, effects, group, instances, launches
+from rmctl.controllers.kinds.job import addresses, clock, effects, group, instances, launches
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import InstanceState, Running, StartSent, StartUnknown, next_start_check
 from rmctl.controllers.kinds.job.stopping import blocking_instances, describe_silence, silent_condition, wait_for_stop
@@ -93,13 +93,13 @@ def order_start(
 
     `planned` is the status with which the job was placed.
     """
-    start = clock_status.start_time(builder.job.spec, builder.status)
+    start = clock.start_time(builder.job.spec, builder.status)
     if start is not None and start > builder.now:
         ready = condition("Ready", False, "Scheduled", f"is placed on {node} and starts at {rfc3339(start)}")
         return builder.with_status(phase="scheduled").report(ready, placed_on=node, next_pass=start, cite=cite)
     builder = builder.with_status(phase="starting")
     if are_planned(devices):
-        return awaited_devices.wait(builder, node, cite=cite)
+        return launches.wait_for_devices(builder, node, cite=cite)
     if addresses.missing(builder):
         return addresses.wait(builder, node, cite=cite)
     instance = instances.read(builder.wanted)

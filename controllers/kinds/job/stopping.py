@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import delisting, effects, instances
+from rmctl.controllers.kinds.job import effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -47,14 +47,13 @@ class LiveInstance(NamedTuple):
     node: str
 
 
-def request_stops(builder: DecisionBuilder, keep: frozenset[str], kill: frozenset[str]) -> DecisionBuilder:
-    """Stop every instance but those to `keep`, and cancel the starts that no agent may have seen.
+def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> DecisionBuilder:
+    """Stop the instances that are not kept, and cancel the starts that no agent may have seen.
 
-    Instances in `kill` were ordered to stop before, and get no more time. Every stop passes here, so this is where one
-    waits until its instance has left the ready lists of other jobs.
+    Instances in `kill` were ordered to stop before, and get no more time. Those in `status.pendingStops` have yet to
+    leave the ready lists of other jobs.
     """
-    builder = delisting.hold_stops(builder, keep)
-    keep |= {stop.instance for stop in builder.status.pending_stops}
+    keep = builder.kept_instances | {stop.instance for stop in builder.status.pending_stops}
     view = builder.view
     stops: list[Effect] = []
     cancel: list[str] = []

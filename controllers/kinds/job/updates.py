@@ -15,8 +15,8 @@ from rmctl.controllers.kinds.job import clock, ends, messages, move_start, moves
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
 from rmctl.controllers.kinds.job.instances import ENDED, Running
+from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, updated, with_new_run, without_failures
-from rmctl.controllers.kinds.job.view import placement_request
 from rmctl.controllers.messages import refused_start
 from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import no_machines
@@ -128,22 +128,32 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
     pulling = next((record for record in pulls if not record.final and record.code != REFUSED), None)
     if pulled is None and pulling is not None:
         return builder.deferring(cause, "Pulling", pulling.error or f"pulling {image}"), None
-    refusals = [
-        Refusal(node=record.target, reason=record.error or f"{image}: no reason given", at=builder.now, image=True)
-        for record in pulls
-        if record.code != CANCELLED and record.state != "applied"
-    ]
+    refusals = _refusals(pulls, image, builder.now)
     node, problem = _find_node(builder, pulled, refusals)
     if problem and refusals:
         builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
         return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
     if problem:
         return builder.deferring(cause, "NoFit", f"there is no place for the new one: {problem}"), None
+    has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
+    return _ensure_image(builder, cause, node, has_pulled=has_pulled)
+
+
+def _refusals(pulls: list[EffectRecord], image: str, now: float) -> list[Refusal]:
+    return [
+        Refusal(node=record.target, reason=record.error or f"{image}: no reason given", at=now, image=True)
+        for record in pulls
+        if record.code != CANCELLED and record.state != "applied"
+    ]
+
+
+def _ensure_image(
+    builder: DecisionBuilder, cause: DisruptionCause, node: str | None, *, has_pulled: bool
+) -> tuple[DecisionBuilder, str | None]:
     node_view = None if node is None else builder.view.fleet.node(node)
     if node_view is None or builder.job.spec.image is None:
         return builder, None
-    container = builder.job.spec.container
-    has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
+    container, image = builder.job.spec.container, short_reference(builder.job.spec.image)
     if has_pulled or (image in node_view.images and (container is None or container.pull != "always")):
         return builder, node
     order = pull(builder.job, node_view.name)

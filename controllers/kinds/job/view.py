@@ -1,29 +1,26 @@
-"""The data that a pass over a job reads, and the job's request to the placer."""
+"""The data that a job's reconcile reads."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from rmctl.controllers import placement_requests
 from rmctl.controllers.disruption import Budget
 from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.job import messages
-from rmctl.controllers.kinds.job.recovery import known_refusals, last_exit_of, recent_refusals
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.machine_orders import Provisioner
-from rmctl.controllers.messages import missing_secret, refused_start
+from rmctl.controllers.messages import missing_secret
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.supply import NO_SUPPLY, Supply
-from rmctl.placement import FleetView, Request
+from rmctl.placement import FleetView
 from rmctl.placement.filters import DRAINING
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
-from rmctl.resources.kinds.job import Job, JobStatus, Move
+from rmctl.resources.kinds.job import Job, LastExit, Move
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
@@ -42,10 +39,6 @@ RECONNECT_SECONDS = 10.0
 COMING = frozenset({"starting", "running", "stopping", "backoff"})
 """Phases of a job that is probably ready soon."""
 NEW_INSTANCE_SECONDS = 3600.0
-RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches"}
-"""The status fields that are recorded with a scheduling decision, so that it can be replayed."""
-REFUSED_RETRY_SECONDS = 300.0
-"""A node without the job's program is tried again after this long, if no other node has a place."""
 
 
 @dataclass(frozen=True)
@@ -169,16 +162,15 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     own = _observe_instances(job, reader)
     unheard, all_unheard = reader.unheard_nodes(job.spec.pool)
     siblings = () if job.spec.node_service else _siblings(job, reader)
-    essentials = [other for other in siblings if other.spec.requirements.essential and not other.deleting]
+    essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
     migrations = _migrations(job, reader)
     moves = bool(migrations) or job.status.move is not None
     if any(row.alive for row in own.instances):
         own = _with_owner(job, own, reader, may_start=moves or _is_changing(job))
-    permits = job.spec.node_service and not job.deleting and bool(own.instances) and _is_changing(job)
     return replace(
         own,
-        sibling_jobs=_siblings(job, reader) if permits else siblings,
+        sibling_jobs=_siblings(job, reader) if _service_needs_permit(job, own) else siblings,
         address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
         server_started_at=reader.server_started_at,
         siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
@@ -191,11 +183,9 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         scheduling=reader.scheduling(),
         unheard=frozenset() if all_unheard else unheard,
         agents_expected=all_unheard and reader.now < reader.server_started_at + RECONNECT_SECONDS,
-        failed_essential=next((other for other in essentials if other.status.verdict and _is_current(other)), None),
+        failed_essential=next((other for other in essentials if other.status.verdict), None),
         neighbours=tuple(
-            (other, _observe_instances(other, reader))
-            for other in essentials
-            if other.status.node in vacated and _is_current(other)
+            (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
         ),
     )
 
@@ -208,6 +198,10 @@ def _has_ended(name: str, reader: FleetReader) -> bool:
 def _is_changing(job: Job) -> bool:
     status = job.status
     return job.generation != status.observed_generation or status.deferred is not None or status.disruption is not None
+
+
+def _service_needs_permit(job: Job, view: JobView) -> bool:
+    return job.spec.node_service and not job.deleting and bool(view.instances) and _is_changing(job)
 
 
 def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool) -> JobView:
@@ -232,11 +226,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     allocations = tuple(reader.allocations(uid=job.uid))
     instances = tuple(reader.instances(uid=job.uid))
     effects = {record.key: record for record in reader.effects(job.uid)}
-    names = {claim.node for claim in allocations} | {instance.node for instance in instances if instance.alive}
-    if job.spec.on_disconnect != "replace":
-        names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
-    if job.status.data_node is not None:
-        names.add(job.status.data_node)
+    names = _node_names(job, allocations, instances, effects)
     pool = reader.find(Ref("pool", job.spec.pool))
     nodes = {name: state for name in sorted(names) if (state := _find_node(name, reader)) is not None}
     draining = [name for name in names if _is_draining(name, reader)]
@@ -258,6 +248,18 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     )
 
 
+def _node_names(
+    job: Job, allocations: Sequence[Allocation], instances: Sequence[Instance], effects: Mapping[str, EffectRecord]
+) -> set[str]:
+    """The nodes that may have an instance of the job, or its volumes."""
+    names = {claim.node for claim in allocations} | {instance.node for instance in instances if instance.alive}
+    if job.spec.on_disconnect != "replace":
+        names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
+    if job.status.data_node is not None:
+        names.add(job.status.data_node)
+    return names
+
+
 def _siblings(job: Job, reader: FleetReader) -> list[Job]:
     if job.owner is None:
         found = reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
@@ -275,9 +277,10 @@ def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> lis
     return [user for user in users if isinstance(user, Job) and user.spec.bundle != job.spec.bundle]
 
 
-def _is_current(job: Job) -> bool:
-    """Whether the job has seen the last change or restart of its bundle, which clears its failures."""
-    return job.status.history_generation >= job.spec.history_generation
+def _essentials(siblings: Sequence[Job]) -> list[Job]:
+    """The essential jobs that have seen the last change or restart of their bundle, which clears their failures."""
+    current = (job for job in siblings if job.status.history_generation >= job.spec.history_generation)
+    return [job for job in current if job.spec.requirements.essential and not job.deleting]
 
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:
@@ -285,7 +288,7 @@ def _vacated_nodes(job: Job, view: JobView) -> set[str]:
     nodes = {name for name, node in view.nodes.items() if node.lost} | view.ending.keys()
     if any(row.alive and row.node not in nodes for row in view.instances):
         return set()
-    exits = [*map(last_exit_of, view.instances), job.status.last_exit]
+    exits = [*map(LastExit.of, view.instances), job.status.last_exit]
     return nodes | {last.node for last in exits if last is not None and last.cause != "exited"}
 
 
@@ -372,7 +375,7 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     planned = status.plans or conditions.find(status.conditions, "Unschedulable") is not None
     ready = conditions.find(status.conditions, "Ready")
     untried = waits and not planned
-    refusals = recent_refusals(status, now) if status.refusals else ()
+    refusals = status.recent_refusals(now) if status.refusals else ()
     comes = job.spec.active and (untried or status.phase in COMING)
     return Sibling(
         job.ref,
@@ -386,53 +389,3 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
         move=None if status.move is None or status.move.over else status.move,
         lacking=frozenset(refusal.node for refusal in refusals) - {status.node},
     )
-
-
-def placement_request(
-    job: Job,
-    status: JobStatus,
-    view: JobView,
-    fleet: FleetView,
-    lost_races: Mapping[str, str] | None = None,
-    *,
-    now: float | None = None,
-) -> Request:
-    """`fleet` is the view less the claims that this job would release.
-
-    `lost_races` are nodes whose capacity another job took during this pass, with the reason. The node on which the job
-    has failed is the first to be used again if no other has a place. So is an instance that was launched for the job
-    and refused it for a passing reason, since the next one would be no different.
-    """
-    avoided = (
-        {} if status.excluded_node is None else {status.excluded_node: status.excluded_reason or messages.RECOVERING}
-    )
-    lost = dict(lost_races or {})
-    again = frozenset(avoided) if status.excluded_cause == "failed" else frozenset()
-    refusals = status.refusals if now is None else known_refusals(status, now)
-    refused = {refusal.node: refused_start(refusal.reason) for refusal in refusals}
-    if status.plans or not again:
-        again |= view.unheard - refused.keys()
-    if now is not None and status.plans:
-        # More retries would keep a cloud instance from ever becoming idle.
-        retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
-        again |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
-    if status.excluded_cause == "refused":
-        again |= {launch.node for launch in status.launches if launch.node in avoided} - refused.keys()
-    return placement_requests.request_for(
-        job.ref,
-        job.spec,
-        [sibling.mate for sibling in view.siblings],
-        fleet,
-        ever_ran=status.ever_ran,
-        excluded={**dict.fromkeys(view.unheard, messages.UNHEARD), **refused, **avoided, **lost},
-        second_chance=again - lost.keys(),
-        now=now,
-        pin=status.data_node or _data_of_group(job, view),
-    )
-
-
-def _data_of_group(job: Job, view: JobView) -> str | None:
-    """The node with the volumes of a job that must be on the same node."""
-    group = (one for one in view.siblings if one.mate.spec.role == job.spec.role)
-    named = (one.data_node for one in group if one.mate.spec.job_name in job.spec.co_locate_with)
-    return next((node for node in named if node is not None), None)

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.expansion import expand
-from rmctl.controllers.kinds.job.view import JobView, placement_request
+from rmctl.controllers.kinds.job.placer import placement_request
+from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.placement_requests import Mate, policy_of, request_for
 from rmctl.controllers.placement_settings import PLAIN
 from rmctl.placement import LEXICOGRAPHIC, Amounts, FleetView, Forbid, NodeView, Request, Spare

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from rmctl.controllers.fleet.view import claim_of
-from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.reservation.requests import holder_of
 from rmctl.controllers.placement_requests import policy_of
 from rmctl.placement import plan
