@@ -10,7 +10,7 @@ next job to ask sees it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Literal
@@ -19,6 +19,7 @@ from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import people
 
@@ -103,13 +104,10 @@ def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) ->
     if not is_serving(job):
         return Go(needs_permit=False)
     peers = peers_of(job, others, with_stopped=request.cause == "move")
-    covered = request.overlap or any(is_serving(peer) and peer.status.disruption is None for peer in peers)
-    is_last = bool(peers) and not covered
+    is_last = bool(peers) and not request.overlap and not any(map(_is_undisturbed, peers))
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
         return Go(exempt=True, leaves_none_ready=is_last)
-    holders = [other for other in others if other.status.disruption is not None]
-    if job.spec.node_service:  # a node that the service is leaving takes nothing from the others
-        holders = [holder for holder in holders if not holder.deleting]
+    holders = _permit_holders(job, others)
     other_replica = [holder for holder in holders if holder.spec.role != job.spec.role]
     same_group = [holder for holder in holders if is_same_group(job, holder)]
     if other_replica or len(same_group) >= budget.max_unavailable:
@@ -120,6 +118,28 @@ def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) ->
         if request.cause != "addresses":  # the peers may be down because they have the old address too
             return Wait("LastReady", peers[0])
     return Go(leaves_none_ready=is_last)
+
+
+def _is_undisturbed(job: Job) -> bool:
+    return is_serving(job) and job.status.disruption is None
+
+
+def _permit_holders(job: Job, others: Sequence[Job]) -> list[Job]:
+    """A node that a node service is leaving takes nothing from its other nodes."""
+    holders = (other for other in others if other.status.disruption is not None)
+    return [holder for holder in holders if not (job.spec.node_service and holder.deleting)]
+
+
+def move_request(
+    job: Job, siblings: Sequence[Job], urgency: Urgency, chosen: Callable[[Job], Strategy | None] = lambda _: None
+) -> Request:
+    """A move overlaps only if those of all co-located jobs do. `chosen` is a drain's strategy for a job yet to move."""
+
+    def strategy(member: Job) -> Strategy:
+        move = member.status.move
+        return (chosen(member) or member.spec.migration_strategy) if move is None or move.over else move.strategy
+
+    return Request("move", urgency, overlap="stopThenStart" not in map(strategy, (job, *co_located(job, siblings))))
 
 
 def is_serving(job: Job) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.kinds.bundle.view import is_ready
 from rmctl.resources.kinds.bundle import Bundle, MemberCounts
 from rmctl.resources.kinds.job import Job
@@ -18,7 +19,7 @@ def counted_entries(bundle: Bundle) -> tuple[JobEntry, ...]:
 
 def member_counts(bundle: Bundle, jobs: Sequence[Job]) -> dict[str, MemberCounts]:
     """By entry, over both copies."""
-    ready = [job.spec.entry for job in jobs if job.status.phase == "running" and is_ready(job)]
+    ready = [job.spec.entry for job in jobs if is_serving(job) and is_ready(job)]
     copies = bundle.spec.replica_count
     return {
         entry.job_name: MemberCounts(wanted=entry.count * copies, ready=ready.count(entry.job_name))

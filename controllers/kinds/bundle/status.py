@@ -39,7 +39,7 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
     phases = [job.status.phase for job in services]
     return JobCounts(
         total=len(jobs) + missing,
-        running=sum(job.status.phase == "running" and (is_ready(job) or job.status.kept) for job in services),
+        running=sum(is_serving(job) and (is_ready(job) or job.status.kept) for job in services),
         waiting=phases.count("pending"),
         dormant=phases.count("dormant"),
         dropped=phases.count("dropped"),

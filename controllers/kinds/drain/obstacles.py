@@ -59,6 +59,9 @@ class Terms:
         """When the pool's next window opens; None if the drain need not wait for one."""
         return None if self.forced or self.pool is None else opens_at(self.pool.spec.disruption.windows, self.now)
 
+    def strategy_for(self, job: Job) -> Strategy | None:
+        return self.spec.strategies.get(people(job.name), self.spec.strategy)
+
 
 def find_obstacles(jobs: Sequence[JobSeen], terms: Terms) -> dict[Ref, Obstacle]:
     """Co-located jobs move together, so the obstacle of one holds back the others."""
@@ -79,16 +82,8 @@ def ask(seen: JobSeen, job: Job, terms: Terms) -> Go | Wait:
         return disruption.may_disturb(job, seen.siblings, Request("move", Urgency.IMMEDIATE), seen.budget)
     move = seen.under_way
     urgency = max(terms.urgency, Urgency.FORCED if move is not None and move.spec.force else Urgency.NORMAL)
-    strategies = {_strategy(member, terms.spec) for member in (job, *disruption.co_located(job, seen.siblings))}
-    request = Request("move", urgency, overlap="stopThenStart" not in strategies)
+    request = disruption.move_request(job, seen.siblings, urgency, terms.strategy_for)
     return disruption.may_disturb(job, seen.siblings, request, seen.budget)
-
-
-def _strategy(job: Job, spec: DrainSpec) -> Strategy:
-    move = job.status.move
-    if move is not None and not move.over:
-        return move.strategy
-    return spec.strategies.get(people(job.name), spec.strategy) or job.spec.migration_strategy
 
 
 def _has_yet_to_leave(seen: JobSeen, job: Job, terms: Terms) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
+from rmctl.controllers.disruption import Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
 from rmctl.controllers.kinds.job import ends, group, instances, launches, move_steps, permits
@@ -23,6 +23,7 @@ from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.store.resource_rows import changed
 
 LEAVES = "the job moves away from it"
 """Why the placer leaves out the node of a moving job."""
@@ -245,10 +246,8 @@ def request_of(builder: DecisionBuilder) -> Request:
     if group.have_left(builder, move):
         return Request("move", Urgency.OVERRIDE)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
-    mates = co_located(builder.job, builder.view.sibling_jobs)
-    strategies = {move.strategy}
-    strategies |= {mate.status.move.strategy if mate.status.move else mate.spec.migration_strategy for mate in mates}
-    return Request("move", Urgency.FORCED if forced else Urgency.NORMAL, overlap="stopThenStart" not in strategies)
+    job = changed(builder.job, status=builder.status)
+    return move_request(job, builder.view.sibling_jobs, Urgency.FORCED if forced else Urgency.NORMAL)
 
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:
