@@ -1,4 +1,4 @@
-"""Expands a node service into the job that each of its nodes gets."""
+"""Which nodes a node service selects, and the job that each of them gets."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import DEFAULT_POOL, service_entry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.node import Node, NodeStatus
 from rmctl.resources.kinds.node_service import NEVER_DROPPED, NodeServiceSpec
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.validation import FieldError, Invalid
 
@@ -52,3 +54,14 @@ def document_on(made: Expected, node: str, pool: str, generation: int) -> Docume
     """The spec of the job on one node."""
     bound = {"jobName": node, "node": node, "pool": pool, "nodeService": True}
     return {**made.document, **bound, "historyGeneration": generation}
+
+
+def selects(spec: NodeServiceSpec, node: Node, pool: Pool | None) -> bool:
+    """Whether the service is meant for the node. One without a tier belongs to the fixed tier of its pool."""
+    fixed = None if pool is None else pool.spec.fixed_tier
+    return spec.selects(node.spec.pool, node.spec.tier or ("" if fixed is None else fixed.name), node.labels)
+
+
+def is_there(node: NodeStatus) -> bool:
+    """Whether the agent of the node has connected, and may still be heard."""
+    return node.terminate is None and not node.given_up and node.phase in ("running", "silent", "lost")

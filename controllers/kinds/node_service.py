@@ -15,8 +15,7 @@ from rmctl.controllers.placement_requests import request_for
 from rmctl.controllers.rollout import Member, Version, next_batch
 from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
-from rmctl.controllers.service_jobs import document_on, expand_service, template_name
-from rmctl.controllers.service_nodes import is_there, selects
+from rmctl.controllers.service_jobs import document_on, expand_service, is_there, selects, template_name
 from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.placement import FleetView

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Any, ClassVar
 
 from pydantic import Field, JsonValue
@@ -140,3 +140,8 @@ def changes(before: Document, after: Document) -> tuple[SpareChange, ...]:
         for name, value in after.items()
         if before.get(name) != value
     )
+
+
+def warmth(held: Collection[str], wanted: Collection[str]) -> float:
+    """The share of the wanted images that a node holds, from 0 to 1."""
+    return round(len(set(held) & set(wanted)) / len(wanted), 3) if wanted else 1.0

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from rmctl.controllers.admission import Lookups, expected
 from rmctl.controllers.expansion import interruptions, template_names
 from rmctl.controllers.peers import restarts_for_peers
-from rmctl.controllers.service_nodes import selects
+from rmctl.controllers.service_jobs import selects
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import Job

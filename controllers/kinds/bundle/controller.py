@@ -11,7 +11,6 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
-from rmctl.controllers.kinds.bundle.ending import deletion_time
 from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, held_document, texts_of, wanted_document
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
@@ -68,7 +67,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     status = _status(bundle, view, expected, broken, replace(plan, waiting=addressing.waiting))
     status = status.model_copy(update={"uses": addressing.uses, "images": images})
     if not children:
-        status = status.model_copy(update={"delete_at": deletion_time(bundle, view.jobs, now)})
+        status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
     requeue_after = None if plan.next_check is None else max(plan.next_check - now, 0.0)
     return Decision(
         status,

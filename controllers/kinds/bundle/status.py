@@ -320,3 +320,23 @@ def _is_down(job: Job) -> bool:
     """Whether the job should run and does not. A job that waits for its first plan is not down."""
     waits = job.status.phase == "pending" and (job.status.plans > 0 or job.status.ever_ran)
     return job.spec.active and not job.deleting and (job.status.phase in DOWN or waits)
+
+
+def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | None:
+    """`deleteAfterSeconds` after the last job has ended; None while one may still run. Housekeeping deletes it then."""
+    delay = bundle.spec.delete_after_seconds
+    if delay is None or not jobs or not all(map(_has_ended, jobs)):
+        return None
+    ends = [job.status.last_exit.at for job in jobs if job.status.last_exit is not None]
+    if len(ends) < len(jobs):  # one was given up before it ran
+        return now + delay if bundle.status.delete_at is None else bundle.status.delete_at
+    return max(ends) + delay
+
+
+def _has_ended(job: Job) -> bool:
+    """A changed job may run again, and a cron job always does."""
+    return (
+        not job.spec.by_clock
+        and job.status.phase in ("completed", "dropped")
+        and job.status.observed_generation == job.generation
+    )

@@ -9,16 +9,16 @@ from typing import NamedTuple
 from rmctl.controllers import disruption
 from rmctl.controllers.disruption import Go, Request, Urgency, Wait
 from rmctl.controllers.kinds.drain.jobs import JobSeen
-from rmctl.controllers.kinds.drain.windows import opens_at
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.move_rules import has_had_turn
+from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec, ObstacleReason
 from rmctl.resources.kinds.job import DeferralReason, Job
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.pool import Pool, Window
 from rmctl.resources.names import Ref, people
 
 IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing", "Moving"})
@@ -57,7 +57,7 @@ class Terms:
     @property
     def opening(self) -> float | None:
         """When the pool's next window opens; None if the drain need not wait for one."""
-        return None if self.forced or self.pool is None else opens_at(self.pool.spec.disruption.windows, self.now)
+        return None if self.forced or self.pool is None else _next_opening(self.pool.spec.disruption.windows, self.now)
 
     def strategy_for(self, job: Job) -> Strategy | None:
         return self.spec.strategies.get(people(job.name), self.spec.strategy)
@@ -163,3 +163,15 @@ def _window(terms: Terms) -> Obstacle | None:
         return None
     waits = f"waits until {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
     return Obstacle("OutsideWindow", f"{waits}; --force does not wait")
+
+
+def _next_opening(windows: Sequence[Window], now: float) -> float | None:
+    """When the next window opens; None if one is open now, or if there are no windows."""
+    if not windows or any(_is_open(window, now) for window in windows):
+        return None
+    return min(next_time(window.cron, window.time_zone, now) for window in windows)
+
+
+def _is_open(window: Window, now: float) -> bool:
+    """Whether the window has opened within its duration."""
+    return next_time(window.cron, window.time_zone, now - window.duration_seconds) <= now

@@ -25,14 +25,14 @@ from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.service_nodes import is_there, selects
-from rmctl.controllers.warmth import warmth
+from rmctl.controllers.service_jobs import is_there, selects
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import NicStatus, Node, NodeStatus, SpareStatus
 from rmctl.resources.kinds.node_service import SERVICES_FINALIZER
 from rmctl.resources.kinds.pool import Health
+from rmctl.resources.kinds.spare_pool import warmth
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation

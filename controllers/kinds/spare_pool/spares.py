@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from rmctl.controllers.warmth import warmth
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.spare_pool import warmth
 
 UP = ("running", "silent")
 AWAITED = ("prospective", "booting")
