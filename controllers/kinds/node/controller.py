@@ -373,8 +373,8 @@ def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, .
 
 def _drain_of(node: Node, drain: Drain | None, status: NodeStatus) -> tuple[Ref, ...]:
     """The drain, once a job has left the node or its machine is to be terminated."""
-    changed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
-    return (drain.ref,) if drain is not None and drain.runs and changed else ()
+    progressed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
+    return (drain.ref,) if drain is not None and drain.runs and progressed else ()
 
 
 def _spare_pool_of(node: Node, status: NodeStatus) -> tuple[Ref, ...]:
