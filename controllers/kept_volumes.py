@@ -8,7 +8,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node, NodeStatus
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.allocation import Allocation
 
 RETAINED = "Retained"
@@ -31,12 +31,12 @@ def node_condition(node: Node, jobs: Sequence[Job]) -> Condition:
 
 
 def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:
-    names = sorted(node.name for node in nodes if is_retained(node.status))
+    names = sorted(node.name for node in nodes if is_retained(node.status.conditions))
     if names:
         listed = ", ".join(names[:MAX_NAMED_NODES]) + (", …" if len(names) > MAX_NAMED_NODES else "")
         message = f"volumes are keeping {counted(len(names), 'idle instance')} past idleSeconds: {listed}"
         yield condition(RETAINED, True, "Volumes", f"{message}. See `rmctl why node/{names[0]}`")
 
 
-def is_retained(status: NodeStatus) -> bool:
-    return find(status.conditions, RETAINED) is not None
+def is_retained(conditions: Iterable[Condition]) -> bool:
+    return find(conditions, RETAINED) is not None

@@ -231,7 +231,7 @@ def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.launch is not None:
         ready = builder.launch.ready
     if ready.status == "True":
-        devices = find(status.conditions, "DevicesUnhealthy")
+        devices = find(builder.conditions, "DevicesUnhealthy")
         problem = f"; {devices.message}" if devices and devices.status == "True" else ""
         ready = condition("Ready", True, "Connected", f"is connected, {_claimed(status)}{problem}")
     return builder.reporting(ready, lifecycle.interrupted_condition(node, view.interruption))
@@ -248,7 +248,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     wake += (*_spare_pool_of(node, status), *_drain_of(node, view.drain, status))
     if concerns_jobs and view.interruption is not None:
         wake.append(view.interruption.ref)
-    if kept_volumes.is_retained(status) != kept_volumes.is_retained(node.status):
+    if kept_volumes.is_retained(builder.conditions) != kept_volumes.is_retained(node.status.conditions):
         wake.append(pool)
     return changed(builder, wake=tuple(wake))
 

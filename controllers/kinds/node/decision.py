@@ -34,6 +34,7 @@ class DecisionBuilder:
     life: Liveness = UNKNOWN
     launch: Launch | None = None
     """Set until the agent of a launched instance connects."""
+    conditions: tuple[Condition, ...] = ()
     changes: tuple[Change, ...] = ()
     guards: tuple[Change, ...] = ()
     effects: tuple[Effect, ...] = ()
@@ -42,17 +43,17 @@ class DecisionBuilder:
     wake: tuple[Ref, ...] = ()
     finalizers: tuple[str, ...] | None = None
     remove: bool = False
-    check_times: tuple[float, ...] = ()
+    check_times: tuple[float | None, ...] = ()
 
     def with_status(self, **fields: Any) -> DecisionBuilder:
         return changed(self, status=self.status.model_copy(update=fields))
 
     def reporting(self, *conditions: Condition | None) -> DecisionBuilder:
-        return self.with_status(conditions=(*self.status.conditions, *filter(None, conditions)))
+        return changed(self, conditions=(*self.conditions, *filter(None, conditions)))
 
     def requeue_at(self, *times: float | None) -> DecisionBuilder:
         """Reconcile again no later than the earliest of these times, in unix seconds."""
-        return changed(self, check_times=(*self.check_times, *(at for at in times if at is not None)))
+        return changed(self, check_times=self.check_times + times)
 
     def adding(
         self,
@@ -72,7 +73,7 @@ class DecisionBuilder:
 
     def decision(self) -> Decision:
         """Validating the status rounds its instants to the precision with which they are stored."""
-        conditions = sorted(self.status.conditions, key=lambda condition: CONDITIONS.index(condition.type))
+        conditions = sorted(self.conditions, key=lambda condition: CONDITIONS.index(condition.type))
         fields = vars(self.status) | {"observed_generation": self.node.generation, "conditions": conditions}
         return Decision(
             NodeStatus.model_validate(fields),
@@ -84,5 +85,5 @@ class DecisionBuilder:
             wake=self.wake,
             finalizers=self.finalizers,
             remove=self.remove,
-            requeue_after=max(min(self.check_times) - self.now, 0.0) if self.check_times else None,
+            requeue_after=min((max(at - self.now, 0.0) for at in self.check_times if at is not None), default=None),
         )
