@@ -9,8 +9,8 @@ from typing import Any
 
 from sqlalchemy import bindparam, select
 
-from rmctl.resources.defaults import pool_of
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import Resource
 from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
@@ -19,18 +19,20 @@ from rmctl.store.db.tables import resources as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
 from rmctl.store.notifications import EffectDue, EffectsResumed, RunDue
+from rmctl.store.resource_rows import RESOURCES
 
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
+GROUPS = {kind.name: kind.group for kind in KINDS if kind.group is not None}
 _columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations)
-_by_uid = prepared(_columns.where(table.c.uid == bindparam("u")))
-_pool = prepared(
-    _columns.where(table.c.kind == "pool", table.c.project == "", table.c.name == bindparam("n")), batchable=True
+_by_uid = prepared(_columns.where(table.c.uid == bindparam("u")), key=["uid"])
+_by_name = prepared(
+    _columns.where(table.c.kind == bindparam("k"), table.c.project == "", table.c.name == bindparam("n")),
+    key=["name"],
+    batchable=True,
 )
-_members = (
-    select(table.c.kind, table.c.project, table.c.name, table.c.spec)
-    .where(table.c.kind.in_(["node", "bundle", "job"]))
-    .order_by(table.c.kind, table.c.project, table.c.name)
+_specs = select(table.c.kind, table.c.project, table.c.name, table.c.spec).order_by(
+    table.c.kind, table.c.project, table.c.name
 )
 _owned = prepared(
     select(table.c.kind, table.c.project, table.c.name)
@@ -38,29 +40,31 @@ _owned = prepared(
     .order_by(table.c.kind, table.c.project, table.c.name)
 )
 HOLD = "hold"
+RESTORED = "restored"
 
 
 def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
-    """The paused resource and the reason, if the resource, its owner or its pool is paused."""
+    """The paused resource and the reason, if the resource, its owner or its group is paused."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
-    concerned = [] if resource.owner is None else [_annotations_of(tx, uid=resource.owner)]
-    pool = getattr(resource.spec, "pool", None)
-    if isinstance(pool, str):
-        concerned.append(_annotations_of(tx, pool=pool))
-    for found in concerned:
+    groups = (Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str))
+    for key in filter(None, (resource.owner, *groups)):
+        found = _annotations_of(tx, key)
         if found is not None and PAUSED in found[1]:
             return found[0], str(found[1][PAUSED])
     return None
 
 
-def _annotations_of(tx: Tx, *, uid: str = "", pool: str = "") -> tuple[Ref, Mapping[str, Any]] | None:
-    """Without reading the rest of the row, which may be damaged."""
-    if tx.kept is not None:
-        known = tx.kept.by_uid(uid) if uid else tx.kept.find(Ref("pool", pool))
-        if known is not None:
-            return known.ref, known.annotations
-    row = (tx.lookup(_by_uid, {"u": uid}, uid) if uid else tx.lookup(_pool, {"n": pool}, Ref("pool", pool))).first()
+def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | None:
+    """Of a group or a uid, without reading the rest of the row, which may be damaged."""
+    if (cached := RESOURCES.peek(tx, key)) is not None:
+        return cached.ref, cached.annotations
+    rows = (
+        tx.execute(_by_name, {"k": key.kind, "n": key.name})
+        if isinstance(key, Ref)
+        else tx.execute(_by_uid, {"u": key})
+    )
+    row = rows.first()
     if row is None:
         return None
     return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}
@@ -68,12 +72,12 @@ def _annotations_of(tx: Tx, *, uid: str = "", pool: str = "") -> tuple[Ref, Mapp
 
 def paused_with(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
     """The resources that are paused together with this one."""
-    if resource.ref.kind == "pool":
-        rows = tx.execute(_members).all()
+    if (group := GROUPS.get(resource.ref.kind)) is not None:
+        rows = tx.execute(_specs.where(table.c.kind.in_(group.member_kinds))).all()
         return tuple(
             Ref(row.kind, row.name, row.project)
             for row in rows
-            if pool_of(row.kind, json.loads(row.spec)) == resource.name
+            if group.name_in(row.kind, json.loads(row.spec)) == resource.name
         )
     return tuple(Ref(row.kind, row.name, row.project) for row in tx.execute(_owned, {"o": resource.uid}))
 
@@ -90,6 +94,13 @@ class EffectsHold:
 def find_hold(tx: Tx) -> EffectsHold | None:
     found = meta.find(tx, HOLD)
     return None if found is None else EffectsHold(str(found["reason"]), str(found["by"]), float(found["since"]))
+
+
+def find_restore_time(tx: Tx) -> float | None:
+    """None unless effects are still on hold because of a restore."""
+    hold = find_hold(tx)
+    restored = None if hold is None else meta.find(tx, RESTORED)
+    return hold.since if hold is not None and restored is not None and hold.since == restored["at"] else None
 
 
 def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:

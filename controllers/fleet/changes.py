@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import floor
 from typing import Any
 
+from rmctl.controllers.fleet import drains, spares
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.reservation import Reservation
@@ -16,10 +17,9 @@ from rmctl.resources.records.machine import NewMachine, SoldOut
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
-from rmctl.store.capacity import device_bookings, ledger, move_slots, preemption
+from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, preemption
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
-from rmctl.store.moving import drains, machines, spares
 
 
 @dataclass(frozen=True)

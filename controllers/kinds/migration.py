@@ -9,12 +9,15 @@ from typing import ClassVar
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.move_rules import is_past_return
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Watches
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
-from rmctl.resources.kinds.migration import Migration, MigrationStatus, PhaseTimes
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration, MigrationStatus, PhaseTimes
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.event import Event
+from rmctl.store import listing
+from rmctl.store.db.transaction import Tx
 
 ALREADY_MOVING = "AlreadyMoving"
 WORDS: dict[MovePhase, str] = {
@@ -36,11 +39,16 @@ class MigrationView:
     job: Job | None = None
 
 
+def _migrations_of(tx: Tx, job: Job) -> list[Ref]:
+    return listing.list_refs(tx, "migration", (JOB_UID_LABEL, job.uid))
+
+
 class MigrationController:
     """Copies the state of the move from the row of the job, which alone decides on it."""
 
     kind: ClassVar[str] = "migration"
     places: ClassVar[bool] = False
+    watches = (Watches(Job, _migrations_of, on=("removal",)),)
 
     def observe(self, resource: Migration, reader: FleetReader) -> MigrationView:
         job = reader.find(_job_of(resource))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -13,9 +13,10 @@ from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, workflow_runs
 from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
+from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
-from rmctl.store.maintenance import finished_moves, removal, retention
+from rmctl.store.maintenance import removal, retention
 from rmctl.store.maintenance.retention import Keys
 from rmctl.store.specs import generations, texts
 from rmctl.store.store import Store
@@ -24,6 +25,8 @@ log = structlog.get_logger("rmctl.upkeep")
 DAY_SECONDS = 86_400.0
 AT_ONCE = 500
 """Rows deleted by one write."""
+Chore = Callable[[Tx], Iterable[Callable[[Tx], None]]]
+"""Reads a snapshot, and returns writes that each run in a transaction of their own."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +41,8 @@ class Retention:
 class Housekeeping:
     """The task that runs retention. The manager starts and stops it; work that is left is done after the next start."""
 
-    def __init__(self, store: Store, environment: Environment, kept: Retention) -> None:
+    def __init__(self, store: Store, environment: Environment, kept: Retention, chores: Sequence[Chore]) -> None:
+        self._chores = chores
         self._store = store
         self._environment = environment
         self._kept = kept
@@ -56,13 +60,12 @@ class Housekeeping:
             self._task.join(5.0)
 
     def run_due(self) -> None:
-        """Record usage, drop old revisions and finished moves, and once a day everything else that is too old."""
+        """Record usage, drop old revisions, run the chores, and once a day drop everything else that is too old."""
         if hurried := self._patience.write(retention.reschedule_after_clock_change):
             log.warning("the clock was set back", due_now=hurried)
         self._patience.write(usage.record)
         self.compact()
-        self.drop_moves()
-        self.drop_runs()
+        self.run_chores()
         with self._store.read() as tx:
             swept = retention.swept_at(tx)
         if swept is None or not swept <= self._environment.now() < swept + DAY_SECONDS:
@@ -80,18 +83,12 @@ class Housekeeping:
             self._patience.write(placement_log.compact)
         return dropped
 
-    def drop_moves(self) -> None:
-        """Delete the migrations, drains and interruptions that ended some time ago."""
-        with self._store.read() as tx:
-            old = finished_moves.find(tx)
-        for ref in old[:AT_ONCE]:
-            self._patience.write(partial(finished_moves.delete, ref=ref))
-
-    def drop_runs(self) -> None:
-        """Delete the effects of earlier runs of jobs by the clock."""
-        with self._store.read() as tx:
-            old = retention.old_runs(tx)
-        self._drop(old, retention.drop_effects)
+    def run_chores(self) -> None:
+        for chore in self._chores:
+            with self._store.read() as tx:
+                writes = list(chore(tx))
+            for write in writes:
+                self._patience.write(write)
 
     def sweep(self) -> None:
         """Delete everything that is old enough, and orphans."""

@@ -15,9 +15,11 @@ from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, held_do
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
+from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
 from rmctl.controllers.rollout_jobs import rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
+from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
@@ -25,6 +27,7 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
+from rmctl.store.specs.generations import record_images
 
 JOBS_FINALIZER = "rmctl/jobs"
 """Stays on a bundle until all of its jobs are deleted."""
@@ -33,6 +36,8 @@ JOBS_FINALIZER = "rmctl/jobs"
 class BundleController:
     kind: ClassVar[str] = "bundle"
     places: ClassVar[bool] = False
+    watches = BUNDLE_WATCHES
+    hooks = Hooks(status=record_images)
 
     def __init__(self) -> None:
         self._cache = ExpansionCache()

@@ -21,6 +21,7 @@ from rmctl.controllers.kinds.node import (
 )
 from rmctl.controllers.kinds.node.decision import DecisionBuilder
 from rmctl.controllers.kinds.node.view import NodeView, observe
+from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import counted
@@ -46,6 +47,8 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 class NodeController:
     kind: ClassVar[str] = "node"
     places: ClassVar[bool] = False
+    watches = NODE_WATCHES
+    hooks = NODE_HOOKS
 
     def observe(self, resource: Node, reader: FleetReader) -> NodeView:
         return observe(resource, reader)

@@ -8,12 +8,14 @@ from typing import ClassVar
 
 from rmctl.controllers.fleet.changes import AddNode, RequestDrain, TagSpare, Unconsumed
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.spares import spare_pool_of
 from rmctl.controllers.kinds.spare_pool import report
 from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen, surplus
 from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.supply import Supply
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
@@ -54,6 +56,7 @@ class SparePoolView:
 class SparePoolController:
     kind: ClassVar[str] = "spare-pool"
     places: ClassVar[bool] = True
+    watches = (Watches(Node, spare_pool_of, on=("removal",)),)
     """Its orders show in the fleet view before they are committed, as those of jobs do."""
 
     def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:

@@ -10,6 +10,7 @@ import pytest
 
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.fleet.waker import MOST_WOKEN, Waker, wake
+from rmctl.controllers.registry import WATCHES
 from rmctl.placement import Spare
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.kinds.node import NodeStatus, SpareStatus
@@ -31,7 +32,7 @@ HELD = Allocation("a", "u", Ref("job", "b.primary.other", "default"), "i", "loca
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:
-    opened = Store.open(tmp_path, Clocked())
+    opened = Store.open(tmp_path, Clocked(), WATCHES)
     opened.write(lambda tx: resources.create(tx, POOL, a_pool()))
     opened.write(lambda tx: ledger.set_room(tx, "n", "local", {"vcpu": (1000, 1000)}))
     opened.write(lambda tx: ledger.reserve(tx, HELD))

@@ -10,6 +10,7 @@ import pytest
 
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.effects import LONGEST_SECONDS, EffectWorkers
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Absent, Answer, Applied, Effect, EffectRecord, Unknown
@@ -54,7 +55,7 @@ class Postal:
 class Post:
     def __init__(self, folder: Path) -> None:
         self.clock, self.driver = Untasked(), Postal()
-        self.store = Store.open(folder, self.clock)
+        self.store = Store.open(folder, self.clock, WATCHES)
         fleet = Fleet(self.store)
         fleet.hydrate()
         self.workers = EffectWorkers(
