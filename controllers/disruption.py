@@ -107,9 +107,7 @@ def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) ->
     is_last = bool(peers) and not request.overlap and not any(map(_is_undisturbed, peers))
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
         return Go(exempt=True, leaves_none_ready=is_last)
-    holders = _permit_holders(job, others)
-    other_replica = [holder for holder in holders if holder.spec.role != job.spec.role]
-    same_group = [holder for holder in holders if is_same_group(job, holder)]
+    other_replica, same_group = _permit_holders(job, others)
     if other_replica or len(same_group) >= budget.max_unavailable:
         return Wait("Busy", (other_replica or same_group)[0])
     if is_last and request.urgency < Urgency.FORCED and not job.spec.node_service:
@@ -124,10 +122,13 @@ def _is_undisturbed(job: Job) -> bool:
     return is_serving(job) and job.status.disruption is None
 
 
-def _permit_holders(job: Job, others: Sequence[Job]) -> list[Job]:
-    """A node that a node service is leaving takes nothing from its other nodes."""
-    holders = (other for other in others if other.status.disruption is not None)
-    return [holder for holder in holders if not (job.spec.node_service and holder.deleting)]
+def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Job]]:
+    """Those in the other replica, and those in the job's group."""
+    holders = [other for other in others if other.status.disruption is not None]
+    if job.spec.node_service:  # a node that the service is leaving takes nothing from the others
+        holders = [holder for holder in holders if not holder.deleting]
+    other_replica = [holder for holder in holders if holder.spec.role != job.spec.role]
+    return other_replica, [holder for holder in holders if is_same_group(job, holder)]
 
 
 def move_request(
