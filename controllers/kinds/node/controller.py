@@ -81,9 +81,9 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.launch is not None:
         life = lifecycle.Liveness(builder.launch.phase, next_check=builder.launch.next_check)
     else:
-        started, terminated_at = view.server_started_at, machine.terminated_at(view.effects)
+        started = view.server_started_at
         life = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
-        life = lifecycle.give_up(node, life, now, terminated_at=terminated_at, occupied=bool(view.allocations))
+        life = lifecycle.give_up(node, life, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
     builder = changed(builder, life=life).adding(events=_phase_events(node, life)).requeue_at(life.next_check)
     return builder.with_status(
         phase=life.phase, silent_since=life.silent_since, lost_at=life.lost_at, given_up=life.given_up
@@ -353,7 +353,7 @@ def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
     return (
         before != after
         or (status.terminate != node.status.terminate and (bool(view.claims) or view.interruption is not None))
-        or (bool(view.allocations) and machine.terminated_at(view.effects) is not None)
+        or (bool(view.allocations) and view.ended_at is not None)
     )
 
 

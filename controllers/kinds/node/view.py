@@ -69,6 +69,10 @@ class NodeView:
         return None if self.pool is None else self.pool.spec
 
     @property
+    def ended_at(self) -> float | None:
+        return machine.ended_at(self.effects, has_connected=self.facts is not None)
+
+    @property
     def claims(self) -> tuple[Allocation, ...]:
         """The allocations that keep the node in use. Those of node services do not."""
         return tuple(claim for claim in self.allocations if not claim.service)
