@@ -25,6 +25,8 @@ ExitCause = Literal[
 ]
 CAUSES: dict[str, ExitCause] = {cause: cause for cause in get_args(ExitCause)}
 """For reading a cause that another version may have written."""
+FAILURE_CAUSES: tuple[ExitCause, ...] = ("exited", "probeFailed", "outOfMemory", "shimLost")
+"""The ends that the job itself is to blame for."""
 ENGINE_RESTARTED = "container engine restarted"
 NODE_SHUTDOWN = "node shut down"
 LEGACY_REASONS: tuple[tuple[tuple[str, ...], ExitCause], ...] = (
@@ -59,3 +61,10 @@ def signal_name(number: object) -> str:
     text = str(number)
     at = int(text) if text.isascii() and text.isdigit() else 0
     return f"SIG{NAMES[at - 1]}" if 1 <= at <= len(NAMES) else f"signal {number}"
+
+
+def exit_status(code: int | None, signal: int | None, *, unknown: str = "exit status unknown") -> str:
+    """`exit 3` or `SIGKILL`."""
+    if signal is not None:
+        return signal_name(signal)
+    return unknown if code is None else f"exit {code}"

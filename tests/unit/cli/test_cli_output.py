@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 import pytest
 from freezegun import freeze_time
 
-from rmctl.api.http.summary import sentence
 from tests.support.cli_objects import (
     NO_FIT,
     NOW,
+    ONE_JOB,
     a_condition,
     a_crashing_job,
     a_node,
@@ -24,7 +24,8 @@ from tests.support.cli_objects import (
     the_demo,
 )
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import Answer, FakeApi
+from tests.support.fake_api import Answer, FakeApi, status
+from tests.support.presenting import sentence
 
 Golden = Callable[[str, str], None]
 
@@ -119,7 +120,7 @@ def test_the_fleet_of_the_examples(fleet: FakeApi, rmctl: Rmctl, golden: Golden,
 
 
 def test_a_node_is_described_with_its_jobs(fleet: FakeApi, rmctl: Rmctl) -> None:
-    fleet.on("GET nodes/node-d", Answer(a_node("node-d", 1, 1, jobs=["hello/primary/web"])))
+    fleet.lists("nodes", a_node("node-d", 1, 1, jobs=["hello/primary/web"]))
     assert "Jobs\n  job/hello/primary/web\n" in rmctl("describe", "node/node-d").out
 
 
@@ -162,6 +163,41 @@ def test_a_server_without_tables_gets_rows_of_the_conditions(fleet: FakeApi, rmc
     assert described[0] == "pool/local: 3 nodes, 4 of 12 vcpu claimed, 1 job waits"
 
 
+@pytest.mark.parametrize(
+    "why", [Answer({"sentence": "", "sections": [], "next": ["rmctl x"]}), status(404, "NotFound", "")]
+)
+def test_describe_prints_the_generic_parts_if_the_server_sends_no_report(
+    fleet: FakeApi, rmctl: Rmctl, why: Answer
+) -> None:
+    fleet.on("GET jobs/hello.primary.web/why", why)
+    expected = """\
+job/hello/primary/web runs on node-a, ready for 34s.
+
+Generation  1, observed 1
+Conditions
+  Ready  True  Running  30s  runs on node-a
+Owner       bundle/hello
+Next: rmctl why job/hello/primary/web
+"""
+    assert rmctl("describe", "job/hello/primary/web") == (0, expected, "")
+
+
+def test_describe_and_why_suggest_the_same_commands(fleet: FakeApi, rmctl: Rmctl) -> None:
+    fleet.lists("jobs", a_crashing_job())
+    steps = {rmctl(verb, "job/weather/primary/encode").out.partition("Next: ")[2] for verb in ("why", "describe")}
+    assert steps == {"rmctl logs weather/primary/encode --previous\n      rmctl restart bundle/weather\n"}
+
+
+def test_a_custom_kind_is_described_by_its_common_fields(fleet: FakeApi, rmctl: Rmctl) -> None:
+    fleet.on("GET /apis/rmctl/v1", all_kinds({"name": "volumes", "singularName": "volume", "namespaced": False}))
+    fleet.on("GET runs", Answer({"items": []}))
+    fleet.lists("volumes", an_object("volume", "a", ("True", "Mounted"), spec={"node": "node-a"}, phase="bound"))
+    assert rmctl("describe", "volume/a").out.splitlines()[2:4] == [
+        "Generation  1, observed 1  Node  node-a",
+        "Phase       bound",
+    ]
+
+
 def test_records_and_events(fleet: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
     entry = {"kind": "job", "name": "a.primary.b", "dueAt": ago(-5), "attempts": 2, "claimed": False}
     fleet.on("GET effects", Answer({"items": [EFFECT]}))
@@ -199,9 +235,11 @@ def test_a_bad_minute(api: FakeApi, rmctl: Rmctl, golden: Golden) -> None:
         "spare-pools": [],
         "nodes": [a_node("node-a", 2, 1, noSchedule=blocks), a_node("node-b", 1, 1, ready=silent)],
         "bundles": [
-            an_object("bundle", "news", ("True", "AllRunning", "1 of 1 job runs"), generation=2, observed=1),
-            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), metadata=going),
-            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), metadata=going),
+            an_object(
+                "bundle", "news", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, generation=2, observed=1
+            ),
+            an_object("bundle", "old", ("False", "Deleting", "waits for 1 job"), spec=ONE_JOB, metadata=going),
+            an_object("bundle", "new", ("True", "AllRunning", "1 of 1 job runs"), spec=ONE_JOB, metadata=going),
         ],
         "jobs": [a_running_job("old/primary/a", "node-a", 8)],
         "reservations": [],

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http import summary
-from rmctl.api.http.explain import why
+from rmctl.api.http.presenters.registry import present
 from rmctl.cli.client import waiting
 from rmctl.cli.views import wire
 from rmctl.controllers.registry import WATCHES
@@ -16,10 +16,10 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.pool import PoolStatus
 from rmctl.resources.wire import to_wire
 from rmctl.store import resources
-from rmctl.store.maintenance.gauges import Gauges
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.indexed import gauge
 
 
 @pytest.fixture
@@ -49,11 +49,11 @@ def test_ready_of_an_older_generation_is_shown_as_ready_by_nobody(changed) -> No
             {
                 "rmctl get": wire.ready(document).status,
                 "rmctl wait": bool(goal.reached(document)),
-                "pages and tables": summary.ready(document).status,
-                "why of its owner": why._child(resource)[1],
+                "pages and tables": summary.presenter_of(document, 0.0).ready.status,
+                "why of its owner": present(resource, 0.0).status_row()[1],
             }
         )
-    counted = Gauges(store).totals().conditions
+    counted = gauge(store, "rm_resources")
     was = {"rmctl get": "True", "rmctl wait": True, "pages and tables": "True", "why of its owner": "True"}
     now = {"rmctl get": "Unknown", "rmctl wait": False, "pages and tables": "Unknown", "why of its owner": "Unknown"}
     assert answers == [was, now]
