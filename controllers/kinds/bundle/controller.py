@@ -11,7 +11,6 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
-from rmctl.controllers.kinds.bundle.ending import deletion_time
 from rmctl.controllers.kinds.bundle.jobs import ExpansionCache, changes, held_document, texts_of, wanted_document
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
@@ -25,7 +24,7 @@ from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.bundle import Broken, Bundle, BundleStatus
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
 from rmctl.store.specs.generations import record_images
@@ -73,7 +72,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     status = _status(bundle, view, expected, broken, replace(plan, waiting=addressing.waiting))
     status = status.model_copy(update={"uses": addressing.uses, "images": images})
     if not children:
-        status = status.model_copy(update={"delete_at": deletion_time(bundle, view.jobs, now)})
+        status = status.model_copy(update={"delete_at": bundle_status.deletion_time(bundle, view.jobs, now)})
     requeue_after = None if plan.next_check is None else max(plan.next_check - now, 0.0)
     return Decision(
         status,
@@ -85,7 +84,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     )
 
 
-def _reject_spec(bundle: Bundle, view: BundleView, broken: Broken | None, problem: str) -> Decision:
+def _reject_spec(bundle: Bundle, view: BundleView, broken: bundle_status.Breakage | None, problem: str) -> Decision:
     """The spec cannot be expanded since a template was deleted or changed: the present jobs stay as they are."""
     plan = RolloutPlan(bundle.status.rollout)
     status = _status(bundle, view, None, broken, plan, problem)
@@ -96,7 +95,7 @@ def _status(
     bundle: Bundle,
     view: BundleView,
     expected: tuple[Expected, ...] | None,
-    broken: Broken | None,
+    broken: bundle_status.Breakage | None,
     plan: RolloutPlan,
     problem: str = "",
 ) -> BundleStatus:
@@ -122,7 +121,7 @@ def _status(
         rollout=plan.rollout,
         images=bundle.status.images,
         templates={template.name: template.generation for template in view.used_templates},
-        broken=broken,
+        broken=None if broken is None else broken.status,
     )
 
 
