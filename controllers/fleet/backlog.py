@@ -72,7 +72,8 @@ class Backlog:
     def put(self, resource: Pending) -> None:
         """Add or update a pending resource. Its shape stays blocked or unblocked."""
         before = self._entries.get(resource.uid)
-        shape, request = resource.uid, None
+        shape: Hashable = resource.uid
+        request = None
         if isinstance(resource, Job) and resource.uid not in self._unblocked:
             shape, request = shape_of(resource, self._view, by_name=self._by_name)
         arrival = next(self._arrivals) if before is None else before.arrival
@@ -178,9 +179,16 @@ class Backlog:
 def _rank(resource: Pending) -> tuple[bool, int, float]:
     """Priority, then age. Preempting reservations go first, or their victims would get capacity only to lose it."""
     since = resource.status.waiting_since or resource.created_at
-    if isinstance(resource, Job):
-        return True, -resource.spec.priority, since
-    return not resource.spec.preempts, 0, since
+    if isinstance(resource, Reservation):
+        return not resource.spec.preempts, 0, since
+    if resource.spec.role == "backup" and _reason(resource) == "Starting":
+        since = resource.status.planned_at or since  # it has just let its primary go first
+    return True, -resource.spec.priority, since
+
+
+def _reason(job: Job) -> str:
+    ready = conditions.find(job.status.conditions, "Ready")
+    return "" if ready is None else ready.reason
 
 
 def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Request | None]:
@@ -190,8 +198,7 @@ def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Req
     Jobs that are not waiting for capacity have triggers of their own, and are grouped by what they are waiting for.
     """
     status = job.status
-    ready = conditions.find(status.conditions, "Ready")
-    state = (ready and ready.reason, status.data_node)
+    state = (_reason(job), status.data_node)
     refusal = conditions.find(status.conditions, "Unschedulable")
     if refusal is None or refusal.reason == "NoPool" or status.observed_generation != job.generation:
         return state, None

@@ -174,6 +174,26 @@ def test_a_job_that_its_sibling_keeps_off_a_node_does_not_block_others(pool):
     assert pool.started == ["apart", "low"]
 
 
+def test_a_backup_that_has_waited_longer_lets_its_primary_go_first(pool, monkeypatch):
+    entry = a_job_entry("j", requirements={"requiredCapacity": 1})
+    spec = a_bundle(entry, pool="default", resiliencePolicy={"sameNode": "forbid"})
+    pool.store.write(lambda tx: resources.create(tx, Ref("bundle", "pair", "default"), spec))
+    pool.settle()
+    primary, backup = (Ref("job", f"pair.{role}.j", "default") for role in ("primary", "backup"))
+
+    def requeue_primary(tx):
+        job = resources.get(tx, primary)
+        resources.replace_status(tx, job, job.status.model_copy(update={"waiting_since": tx.now}))
+
+    pool.store.write(requeue_primary)
+    with monkeypatch.context() as unannounced:
+        unannounced.setattr(backlog.Backlog, "unblock", lambda *_: None)
+        pool.free()
+    pool.store.write(partial(queue.enqueue, ref=backup))
+    pool.settle()
+    assert [job.ref for job in pool.fleet.backlog("default")] == [backup]
+
+
 def test_a_short_backlog_is_replanned_in_full(pool, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 3)
     for number in range(4):
