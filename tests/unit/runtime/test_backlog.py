@@ -71,7 +71,6 @@ def submit(tx, name, priority=0, **requirements):
 @pytest.fixture
 def pool(tmp_path, monkeypatch):
     monkeypatch.setattr(backlog, "MAX_REFRESHED", 0)
-    monkeypatch.setattr("rmctl.controllers.runtime.passes.SLOW_SECONDS", 1e9)
     with closing(FullPool(tmp_path)) as made:
         yield made
 
