@@ -32,7 +32,7 @@ FILL = 5_000
 class Items:
     """The work queue of a store. Each item takes two durable writes: one to enqueue it, one to settle it.
 
-    Like in a server, items are claimed by a commit hook in the transaction that enqueues others.
+    Like the keys of custom kinds in a server, items are leased by a commit hook in a transaction that enqueues some.
     """
 
     def __init__(self, folder: Path, backlog: int = 0) -> None:
@@ -58,7 +58,7 @@ class Items:
         return self._put > 0
 
     def run(self, tx: Tx) -> tuple[queue.Claim, ...]:
-        return queue.claim(tx, limit=self._put, token=self._environment.token, backoff=float)
+        return tuple(queue.claim(tx, queue.DEFINED, self._put, float, lease=queue.Lease(self._environment.token)))
 
     def committed(self, result: tuple[queue.Claim, ...]) -> None:
         self._claims.extend(result)
@@ -69,7 +69,7 @@ class Items:
             self.store.write(partial(queue.settle, claim=self._claims.popleft()))
 
     def _key(self) -> Ref:
-        return Ref("pool", f"item-{next(self._names)}")
+        return Ref("item", f"item-{next(self._names)}", "default")
 
 
 def measure() -> Iterator[Figure]:

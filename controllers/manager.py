@@ -16,7 +16,7 @@ from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effects import EffectWorkers
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
-from rmctl.controllers.runtime.passes import TOGETHER, Passes
+from rmctl.controllers.runtime.passes import MAX_RECONCILES_PER_TX, Passes
 from rmctl.store import effects, nodes, pauses, queue
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
@@ -39,7 +39,7 @@ class Manager:
         drivers: Sequence[EffectDriver],
         *,
         effect_workers: int = 8,
-        together: int = TOGETHER,
+        together: int = MAX_RECONCILES_PER_TX,
         gather_seconds: float = 0.0,
         dry: bool = False,
         retention: Retention | None = None,

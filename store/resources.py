@@ -139,7 +139,6 @@ def create(
     events.add_new(tx, ref, new.uid, Event("ResourceCreated", "created"))
     _run_watches(tx, new, None)
     tx.notify(ResourceWritten(new))
-    queue.expect_new(tx, ref)
     queue.enqueue_applied(tx, ref)
     return new
 
@@ -185,8 +184,6 @@ def replace(
 def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
     """Do the rest of `create` or `replace`, for a resource without an owner whose rows were replayed from a draft."""
     RESOURCES.adopt(tx, stored, old)
-    if old is None:
-        queue.expect_new(tx, stored.ref)
     _run_watches(tx, stored, old)
     tx.notify(ResourceWritten(stored, old))
     queue.enqueue_applied(tx, stored.ref)

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 import structlog
 from sqlalchemy import Engine
 
-from rmctl.store import queue
 from rmctl.store.db.engine import DATABASE, READ, open_engine, refuse_network_file_system
 from rmctl.store.db.lock import FolderLock, lock_folder
 from rmctl.store.db.schema import Schema, check_revision, prepare
@@ -57,7 +56,6 @@ class Store:
         self._readers: list[PinnedConnection] = []
         self._writing, self.writer = self._open_writer()
         self.publishing = self.writer.publishing
-        self.turn = self.writer.turn
         self._task: Task | None = None
         self._closed = False
 
@@ -65,7 +63,7 @@ class Store:
         connection = PinnedConnection(self.engine.connect())
         connection.driver.execute("PRAGMA temp_store=MEMORY")  # else savepoints are written to a file
         connection.driver.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
-        return connection, Writer(self._environment, self.watches, connection, self._listeners, queue.write_wakes)
+        return connection, Writer(self._environment, self.watches, connection, self._listeners)
 
     @property
     def address(self) -> str:

@@ -1,4 +1,4 @@
-"""Carries out effects: claim, observe if tried before, apply, and store the outcome."""
+"""Applies effects: claim, observe if attempted before, apply, and store the outcome."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from rmctl.store.store import Store, notes_of
 
 log = structlog.get_logger("rmctl.effect")
 OBSERVE_AGAIN_SECONDS = 5.0
-MOST_POSTED = 1000
-"""At most so many orders of one provider wait for an answer without a thread."""
-LONGEST_SECONDS = 60.0
-"""An order is given up after this long, even if its target answers others meanwhile."""
+MAX_POSTED = 1000
+"""The maximum number of a provider's commands that are awaiting a response."""
+MAX_RESPONSE_SECONDS = 60.0
+"""A command times out after this long, even if its target is still responding to others."""
 
 
 @dataclass(frozen=True)
@@ -45,16 +45,16 @@ class Answered:
 
 @dataclass(frozen=True)
 class Posted:
-    """An order that waits for its answer since `began`, by the monotonic clock."""
+    """A command that has been awaiting its response since `began`, by the monotonic clock."""
 
     claim: EffectClaim
     began: float
 
 
 class EffectWorkers:
-    """Carries out the effects of one provider, `workers` at once. A slow provider delays only its own effects.
+    """Applies the effects of one provider with `workers` threads. A slow provider delays only its own effects.
 
-    The orders of a `PostingDriver` wait for their answers without a worker.
+    A `PostingDriver`'s commands await their responses without occupying a worker.
 
     The manager starts and stops it. Every effect is on record before its driver is called, and an effect that may have
     happened is observed before it is tried again. A task of its own stores the outcomes, so that workers do not wait.
@@ -83,7 +83,7 @@ class EffectWorkers:
         self._posted: dict[str, Posted] = {}
         """By effect id."""
         self._heard: dict[str, float] = {}
-        """When a target has last answered an order, by the monotonic clock."""
+        """When each target last responded to a command, by the monotonic clock."""
         provider = driver.provider
         self._workers: WorkerPool[EffectClaim] = WorkerPool(
             store,
@@ -92,8 +92,8 @@ class EffectWorkers:
             ClaimSource(self._take, self._next_due, self._soonest),
             self._work,
             workers=workers,
-            most=workers,
-            extra_claims=lambda: 0 if self._posting is None else MOST_POSTED - len(self._posted),
+            max_claims=workers,
+            extra_claims=lambda: 0 if self._posting is None else MAX_POSTED - len(self._posted),
         )
         self._answered: deque[Answered] = deque()
         self._answer_signal = environment.signal()
@@ -135,7 +135,7 @@ class EffectWorkers:
         return min((note.at for note in notes_of(notes, EffectDue) if note.provider == mine), default=None)
 
     def _work(self) -> None:
-        while claims := self._workers.pop(1 if self._posting is None else MOST_POSTED):
+        while claims := self._workers.pop(1 if self._posting is None else MAX_POSTED):
             self._try_all(claims)
 
     def _try_all(self, claims: Sequence[EffectClaim]) -> None:
@@ -158,15 +158,15 @@ class EffectWorkers:
                 return
 
     def _seconds_left(self) -> float | None:
-        """Until an order is given up. None if none waits for an answer."""
+        """The time until the next command times out; None if no response is outstanding."""
         first = min(map(self._give_up_at, tuple(self._posted.values())), default=None)
         return None if first is None else max(min(first, self._stop_at) - self._environment.monotonic(), 0.0)
 
     def _give_up_at(self, posted: Posted) -> float:
-        """By the monotonic clock. A target that has many orders gets the time for each of them."""
+        """By the monotonic clock. Each response from a target extends the timeout of its other commands."""
         assert self._posting is not None
         heard = max(posted.began, self._heard.get(posted.claim.record.target, 0.0))
-        return min(heard + self._posting.answer_seconds, posted.began + LONGEST_SECONDS)
+        return min(heard + self._posting.answer_seconds, posted.began + MAX_RESPONSE_SECONDS)
 
     def _give_up_late(self) -> None:
         if not self._posted:
@@ -192,30 +192,31 @@ class EffectWorkers:
     def _store_all(self, answered: list[Answered]) -> None:
         failed: Failed | None = None
         debugging = log.is_enabled_for(logging.DEBUG)
-        for one, stored in zip(answered, self._store.write_all([one.receipt for one in answered]), strict=True):
-            record = one.claim.record
+        requests = self._store.write_all([attempt.receipt for attempt in answered])
+        for attempt, stored in zip(answered, requests, strict=True):
+            record = attempt.claim.record
             if isinstance(stored.error, ClaimLost):
                 continue
             if isinstance(stored.error, Failed) and not self._stopping:
-                self._answered.append(one)
+                self._answered.append(attempt)
                 failed = stored.error
                 continue
             if stored.error is not None:
                 log.error("receipt failed", effect=record.id, error=str(stored.error))
                 continue
-            if one.outcome == "applied" and not debugging:
+            if attempt.outcome == "applied" and not debugging:
                 continue
-            (log.debug if one.outcome == "applied" else log.info)(
+            (log.debug if attempt.outcome == "applied" else log.info)(
                 "effect",
                 kind=record.kind,
                 effect=record.id,
                 owner=str(record.owner),
                 attempts=record.attempts,
-                outcome=one.outcome,
-                seconds=one.seconds,
+                outcome=attempt.outcome,
+                seconds=attempt.seconds,
             )
         if failed is not None:
-            self._workers.patience.rest(failed)
+            self._workers.writer.rest(failed)
 
     def _try(self, claim: EffectClaim, deleting: Collection[str] | None) -> Answered | None:
         """One attempt. `deleting` are the uids of owners that are being deleted, None if they could not be read."""

@@ -87,8 +87,9 @@ class Threads:
 class FifoEvent:
     """An event that wakes its waiters one after the other.
 
-    It is a lock that is held while the event is not set; each waiter that acquires it releases it for the next. The
-    standard library's event wakes all waiters at once, which costs four times as much. Only a sole waiter may clear it.
+    It is a lock that is held while the event is not set; each waiter that acquires it releases it for the next.
+    `threading.Event` wakes all waiters together, which makes a write cost half as much again with 64 callers. Only a
+    sole waiter may clear it.
     """
 
     __slots__ = ("_lock", "_open")

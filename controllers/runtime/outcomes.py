@@ -1,10 +1,11 @@
-"""Carries out the writes of passes, logs their outcomes, and reports failing passes on the resource."""
+"""Records how a reconcile ended: in the work queue, on the resource and in the log."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable
 from functools import partial
+from itertools import count
 from typing import Any
 
 import structlog
@@ -20,183 +21,141 @@ from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost, Conflict, Corrupt, Failed, TooLarge, TransactionLost
 from rmctl.store.queue import Claim
-from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.pass")
-Write = Callable[[Tx], None]
-Pass = Generator[Write, None, None]
-"""Yields its writes one by one. It is resumed after COMMIT, or with the error that refused the write."""
-Steps = Generator[Write, None, str]
-"""Part of a pass; returns the outcome."""
+LogFields = dict[str, Any]
 FAILING_REASON = "ReconcileFailed"
-EXPECTED = ("settled", "requeued", "gone", "stopped")
-"""Outcomes of a pass without an error. At the usual level the log leaves them out: there are many of them."""
-MAX_MESSAGE = 1024
+ROUTINE_OUTCOMES = ("settled", "requeued", "gone", "stopped")
+"""These are frequent, so they are logged at debug level."""
+MAX_MESSAGE_LENGTH = 1024
 
 
 class Stopped(Exception):
-    """The server stops: the pass is dropped, its key is due at once, and no error is counted."""
+    """The server is shutting down: the reconcile is abandoned, and its key is released without an error."""
+
+
+class ExpectedFailure(Exception):
+    """An error whose message is shown to users without its class name."""
 
 
 class Outcomes:
-    """Commits the writes of passes, and records how each pass ended. Each worker pool has its own.
+    """Runs the reconciles of built-in and custom kinds. An error delays only its own key."""
 
-    `patience` is the retrying writer of that pool.
-    """
-
-    def __init__(self, store: Store, environment: Environment, patience: RetryingWriter) -> None:
-        self._store = store
+    def __init__(self, environment: Environment, writer: RetryingWriter) -> None:
         self._environment = environment
-        self._patience = patience
+        self._writer = writer
+        self._log_numbers = count()
 
     def backoff(self, errors: int) -> float:
         return backoff(errors, self._environment.random())
 
-    def carry_out(self, passes: list[tuple[Pass, Write]]) -> None:
-        """Commit the pending writes together, resume each pass, and repeat while passes yield more writes."""
-        while passes:
-            answers = self._store.write_all([write for _, write in passes])
-            failed = next((a.error for a in answers if isinstance(a.error, Failed)), None)
-            if failed is not None:
-                self._patience.rest(failed)
-            unfinished = []
-            with self._store.turn.acquire():
-                for (running, _), answer in zip(passes, answers, strict=True):
-                    try:
-                        write = running.send(None) if answer.error is None else running.throw(answer.error)
-                    except StopIteration:
-                        continue
-                    unfinished.append((running, write))
-            passes = unfinished
+    def run(self, claim: Claim, reconcile: Callable[[LogFields], str], tx: Tx | None = None) -> None:
+        """Call `reconcile`, which ends the claim and returns its outcome. If it raises, end the claim here.
 
-    def run_here(self, tx: Tx, claim: Claim, run: Callable[[], str], about: dict[str, Any]) -> None:
-        """Call `run`, which returns the outcome of a pass, within a transaction.
-
-        An error is recorded, and the key retried. Raises Failed if the database refuses writes.
+        `tx` is the transaction that holds a claim without a lease. Errors that doom it are raised, not recorded.
         """
-        began = self._environment.monotonic()
+        started_at = self._environment.monotonic()
+        fields: LogFields = {}
         try:
-            outcome = run()
+            outcome = reconcile(fields)
         except ClaimLost:
             outcome = "claim lost"
-        except (Failed, TransactionLost):
-            raise
-        except Exception as error:  # an error in a controller delays its own key, and never stops the server
-            if not tx.is_open:  # whatever the error is, the controller is not to blame
-                raise TransactionLost from translate_error(error)
-            outcome = "failed"
-            about["reason"] = str(error) if isinstance(error, ExpectedFailure) else type(error).__name__
-            if not isinstance(error, ExpectedFailure):
-                log.exception("pass failed", kind=claim.ref.kind, name=claim.ref.name)
-            try:
-                tx.attempt(partial(self._fail, claim=claim, error=error))
-            except (Failed, TransactionLost):
+        except Exception as error:
+            if tx is not None and isinstance(error, Failed | TransactionLost):
                 raise
-            except ClaimLost:
-                outcome = "claim lost"
-            except Exception:  # the row is damaged: only the key is retried
-                log.exception("the failure of a pass could not be stored")
-                tx.attempt(partial(queue.fail, claim=claim, delay=self.backoff(claim.errors + 1)))
-        self._log(claim, outcome, began, about)
+            if tx is not None and not tx.is_open:  # whatever the error says, the controller is not to blame
+                raise TransactionLost from translate_error(error)
+            outcome = self._handle_error(claim, error, fields, tx)
+        self._log(claim, outcome, started_at, fields)
 
-    def run_logged(self, claim: Claim, steps: Steps, about: dict[str, Any]) -> Pass:
-        """Run `steps`, log the outcome with the fields in `about`, and retry the key after an error."""
-        began = self._environment.monotonic()
+    def _handle_error(self, claim: Claim, error: Exception, fields: LogFields, tx: Tx | None) -> str:
+        end: Callable[[Tx], None]
+        match error:
+            case Stopped():
+                outcome, end = "stopped", partial(queue.release, claim=claim)
+            case Conflict() if tx is None:  # within a transaction there is no race to lose
+                outcome, end = "conflict", partial(self._rerun, claim=claim, conflict=error)
+                fields["reason"] = str(error)
+            case ExpectedFailure() | Failed():
+                outcome, end = "failed", partial(self._fail, claim=claim, error=error)
+                fields["reason"] = str(error)
+            case _:
+                outcome, end = "failed", partial(self._fail, claim=claim, error=error)
+                fields["reason"] = type(error).__name__
+                log.error("pass failed", kind=claim.ref.kind, name=claim.ref.name, exc_info=error)
+        write = partial(self._end_claim, claim=claim, end=end)
         try:
-            outcome = yield from steps
+            self._writer.write(write) if tx is None else write(tx)
         except ClaimLost:
-            outcome = "claim lost"
-        except Stopped:
-            outcome = yield from self._stored(partial(queue.release, claim=claim), "stopped")
-        except Conflict as conflict:
-            about["reason"] = str(conflict)
-            outcome = yield from self._stored(partial(self._rerun, claim=claim, conflict=conflict), "conflict")
-        except Exception as error:  # an error in a controller delays its own key, and never stops the server
-            expected = isinstance(error, ExpectedFailure | Failed)
-            about["reason"] = str(error) if expected else type(error).__name__
-            if not expected:
-                log.exception("pass failed", kind=claim.ref.kind, name=claim.ref.name)
-            outcome = yield from self._stored(partial(self._fail, claim=claim, error=error), "failed")
-        self._log(claim, outcome, began, about)
+            return "claim lost"
+        except Exception:
+            if tx is not None:
+                raise
+            return "untold"  # the key is retried when its lease expires
+        return outcome
 
-    def _log(self, claim: Claim, outcome: str, began: float, about: dict[str, Any]) -> None:
-        if outcome in EXPECTED and not log.is_enabled_for(logging.DEBUG):
-            return
-        (log.debug if outcome in EXPECTED else log.info)(
-            "pass",
-            kind=claim.ref.kind,
-            project=claim.ref.project,
-            name=claim.ref.name,
-            pass_id=claim.token_hash[:12],
-            outcome=outcome,
-            seconds=round(self._environment.monotonic() - began, 6),
-            **about,
-        )
-
-    def release(self, left: Sequence[Claim]) -> None:
-        """Make the keys due at once whose passes a stopped pool has not begun."""
-        self._store.write_all([partial(queue.release, claim=claim) for claim in left])
+    def _end_claim(self, tx: Tx, claim: Claim, end: Callable[[Tx], None]) -> None:
+        try:
+            tx.attempt(end)
+        except (ClaimLost, Failed, TransactionLost):
+            raise
+        except Exception:  # the resource's rows are damaged, but the key still has to back off
+            log.exception("the failure of a pass could not be stored")
+            queue.fail(tx, claim, self.backoff(claim.errors + 1))
 
     def _rerun(self, tx: Tx, claim: Claim, conflict: Conflict) -> None:
         queue.rerun(tx, claim, self.backoff(claim.errors + 1))
         if claim.conflicts >= queue.RERUNS:
-            note(tx, claim, Event("ReconcileConflict", str(conflict), "Warning"))
+            _add_event(tx, claim, Event("ReconcileConflict", str(conflict), "Warning"))
 
     def _fail(self, tx: Tx, claim: Claim, error: Exception) -> None:
         queue.fail(tx, claim, self.backoff(claim.errors + 1))
         record_failure(tx, claim, error)
 
-    def _stored(self, write: Write, outcome: str) -> Steps:
-        """Retry the write until the store accepts it. Otherwise the key would wait until its lease runs out."""
-        while True:
-            try:
-                yield write
-            except ClaimLost:
-                return "claim lost"
-            except Failed:
-                if self._patience.over:
-                    return "untold"
-            except Exception:  # the row is damaged: the key is retried once its lease runs out
-                log.exception("the failure of a pass could not be stored")
-                return "untold"
-            else:
-                return outcome
-
-
-class ExpectedFailure(Exception):
-    """An error whose text is shown to people without the name of its class."""
+    def _log(self, claim: Claim, outcome: str, started_at: float, fields: LogFields) -> None:
+        if outcome in ROUTINE_OUTCOMES and not log.is_enabled_for(logging.DEBUG):
+            return
+        (log.debug if outcome in ROUTINE_OUTCOMES else log.info)(
+            "pass",
+            kind=claim.ref.kind,
+            project=claim.ref.project,
+            name=claim.ref.name,
+            pass_id=queue.hashed(claim.token or f"{claim.claimed_at}/{next(self._log_numbers)}")[:12],
+            outcome=outcome,
+            seconds=round(self._environment.monotonic() - started_at, 6),
+            **fields,
+        )
 
 
 def record_failure(tx: Tx, claim: Claim, error: Exception) -> None:
-    """Add an event, and set Ready to False; the rest of the status stays.
+    """Add an event and set Ready to False, leaving the rest of the status unchanged. A damaged row is left alone.
 
-    The first error in a row does not change a Ready condition that is about the current generation. Stalled is removed
-    from a custom resource: its definition could be loaded. A damaged row is left alone.
+    A first error does not change a Ready condition of the current generation. A custom resource loses its Stalled
+    condition, because its definition has evidently loaded.
     """
     text = str(error) if isinstance(error, ExpectedFailure) else f"{type(error).__name__}: {_cause(error)}"
-    message = text[:MAX_MESSAGE]
-    resource = note(tx, claim, Event(FAILING_REASON, message, "Warning"))
+    message = text[:MAX_MESSAGE_LENGTH]
+    resource = _add_event(tx, claim, Event(FAILING_REASON, message, "Warning"))
     if resource is None or (not claim.errors and _is_ready_current(resource)):
         return
     replaced = ("Ready", "Stalled") if isinstance(resource.status, DefinedStatus) else ("Ready",)
-    others = tuple(one for one in resource.status.conditions if one.type not in replaced)
+    others = tuple(other for other in resource.status.conditions if other.type not in replaced)
     ready = condition("Ready", False, FAILING_REASON, f"cannot be reconciled, and is retried: {message}")
     resources.replace_status(tx, resource, resource.status.model_copy(update={"conditions": (ready, *others)}))
 
 
 def _is_ready_current(resource: Resource[Any, Any]) -> bool:
-    """Whether the Ready condition is about the current generation."""
     ready = conditions.find(resource.status.conditions, "Ready")
     return ready is not None and ready.observed_generation >= resource.generation
 
 
 def _cause(error: Exception) -> str:
-    """Without figures that vary, so that equal errors are counted in one event."""
+    """Leaves out numbers that vary, so that repeated errors are counted in one event."""
     return f"{error.what} is over its limit of {error.limit} bytes" if isinstance(error, TooLarge) else str(error)
 
 
-def note(tx: Tx, claim: Claim, event: Event) -> Resource[Any, Any] | None:
-    """Add the event, and return the resource; None if it is gone or damaged."""
+def _add_event(tx: Tx, claim: Claim, event: Event) -> Resource[Any, Any] | None:
+    """Returns the resource, or None if it is gone or damaged."""
     try:
         resource = resources.find(tx, claim.ref)
     except Corrupt:

@@ -1,19 +1,17 @@
-"""Runs the controllers: each pass observes one resource, decides, and stores the decision."""
+"""The reconcile loop: claims keys from the work queue and commits each controller's decision."""
 
-# How a pass runs
+# 1. A write enqueues keys: a client applies a bundle, or an agent reports an instance. Before the writer commits it,
+#    it calls `run`, which claims the ready keys one at a time, without a lease.
+# 2. The key's controller observes the open transaction, including everything that earlier reconciles stored in it, and
+#    decides.
+# 3. `commit` stores the decision as a part of the same transaction. If that fails, none of it is stored, and the key is
+#    retried after a backoff. If the ledger lacks capacity, the controller decides again without that node.
+# 4. The decision may enqueue more keys, such as those of a new job or of its owner. They are reconciled next.
+# 5. After COMMIT the effect workers apply the recorded effects.
 #
-# 1. A write makes keys due: a client applies a bundle, an agent reports an instance. Before the writer commits it, it
-#    calls `run`, which takes the due keys one after the other.
-# 2. The controller of the key observes the state of the open transaction, with everything that the passes before it
-#    have stored, and decides.
-# 3. `commit` stores the decision as a part of the same transaction. If it is refused, nothing of it is stored, and the
-#    key is retried after a backoff. A pass for which the ledger lacks capacity decides again without that node.
-# 4. The decision may make other keys due: those of a new job, or of the bundle that owns it. They follow at once.
-# 5. After COMMIT the effects on record are carried out.
-#
-# A transaction ends after some passes. The dispatcher begins the next one, also for keys that become due later. While
-# there is much to do, passes wait a moment after each batch: the changes of many writes then need one pass.
-# The bundles of a large apply enter step 1 in waves, whenever no other key is due.
+# A transaction runs a bounded number of reconciles. The dispatcher starts the next one, also for keys that become ready
+# later. Under load the loop pauses briefly between transactions, so that one reconcile covers several writes.
+# The keys of a large apply wait in the bulk lane, and are admitted in batches whenever no other key is ready.
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.controller import Controller, Domain
 from rmctl.controllers.runtime.decision import Decision, Facts
-from rmctl.controllers.runtime.outcomes import Outcomes
+from rmctl.controllers.runtime.outcomes import LogFields, Outcomes
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import conditions
 from rmctl.resources.resource import Resource
@@ -44,29 +42,22 @@ from rmctl.store.queue import Claim
 from rmctl.store.store import Store, notes_of
 
 log = structlog.get_logger("rmctl.pass")
-TOGETHER = 256
-"""At most so many passes share a transaction."""
-IN_A_ROW = 32
-"""So many due keys are looked up at once."""
+MAX_RECONCILES_PER_TX = 256
+MAX_TX_SECONDS = 0.05
+CLAIM_BATCH_SIZE = 32
+"""Small, because an urgent key may be enqueued during a batch."""
 BULK_EVERY = 512
-"""A large apply waits for so many other passes at most."""
-SLOW_SECONDS = 0.05
-"""After this long a transaction ends, so that other writes do not wait."""
+"""The bulk lane waits for at most this many other reconciles."""
 GATHER_SECONDS = 0.01
-"""For this long after a batch of passes a server gathers the work of the next one."""
+"""The pause after a transaction's reconciles, during which work gathers for the next one."""
 BACKLOG_SECONDS = 0.001
-"""The same if the batch has left keys due: just long enough for others to get the lock of the writer."""
+"""The pause if keys are still ready: just long enough for other writes to get the writer's lock."""
 POLL_SECONDS = 5.0
-REST_SECONDS = 1.0
-"""How long no pass runs after the database has refused to store one."""
+WRITE_ERROR_BACKOFF_SECONDS = 1.0
 
 
 class Passes:
-    """Reconciles every due key with the controller of its kind, as a `CommitHook` of the writer.
-
-    The manager starts and stops it. Passes run one after the other, and each stores everything that it decided or
-    nothing.
-    """
+    """Reconciles the keys of built-in kinds, one at a time, as a `CommitHook` of the writer."""
 
     def __init__(
         self,
@@ -75,53 +66,52 @@ class Passes:
         environment: Environment,
         controllers: Mapping[str, Controller[Any, Any]],
         *,
-        together: int = TOGETHER,
+        together: int = MAX_RECONCILES_PER_TX,
         gather_seconds: float = 0.0,
         started_at: float,
     ) -> None:
-        """For `gather_seconds` after a batch of passes, transactions run none: their keys are reconciled together."""
+        """A transaction runs at most `together` reconciles. The loop then pauses for `gather_seconds`."""
         self._store = store
         self._domain = domain
         self._environment = environment
         self._controllers = controllers
         self._together = together
-        self._started_at = started_at
         self._gather_seconds = gather_seconds
         self.epoch = ClockEpoch(environment, started_at)
-        self._patience = RetryingWriter(store, environment)
-        self._outcomes = Outcomes(store, environment, self._patience)
+        self._writer = RetryingWriter(store, environment)
+        self._outcomes = Outcomes(environment, self._writer)
         self._trigger = domain.trigger
         self._next_due = -math.inf
-        """When the next key is due, in unix seconds; the past if that is unknown."""
-        self._rests_until = -math.inf
-        """No pass runs until then, by the monotonic clock."""
+        """When the next key is ready, in unix seconds; in the past if that is unknown."""
+        self._paused_until = -math.inf
+        """By the monotonic clock."""
         self._poll_at = -math.inf
-        """When the queue is read again in any case, by the monotonic clock."""
+        """When the queue is polled even if no key is known to be ready, by the monotonic clock."""
         self._signal = environment.signal()
         self._stopping = False
         self._task: Task | None = None
         self.ran = 0
         self._in_bulk = False
         self._bulk_turn = BULK_EVERY
-        """The number of passes at which a large apply goes on in any case."""
+        """The value of `ran` from which the bulk lane goes first."""
 
     def start(self) -> None:
         self._store.add_commit_hook(self)
         self._task = self._environment.spawn("passes", self._dispatch)
 
     def stop(self, timeout: float = 5.0) -> None:
-        """Run no more passes. Keys that are due stay so."""
+        """Stop reconciling. Ready keys stay in the queue."""
         self._stopping = True
-        self._patience.stop()
+        self._writer.stop()
         self._signal.set()
         if self._task is not None:
             self._task.join(timeout)
 
     def applies(self, notes: Sequence[object]) -> bool:
-        """Whether a key is due, or waits for something that has changed."""
+        """Whether a key is ready or the trigger is due."""
         sooner = False
         for note in notes_of(notes, KeyDue):
-            if note.at < self._next_due and queue.lane_of(note.ref) == queue.HERE:
+            if note.at < self._next_due and queue.lane_of(note.ref) == queue.MAIN:
                 self._next_due, sooner = note.at, True
         sooner = self._trigger.start_timer() or sooner
         due = not self._stopping and self._seconds_left() <= 0
@@ -130,24 +120,13 @@ class Passes:
         return due
 
     def run(self, tx: Tx) -> float | None:
-        """Run the passes that are due, and those that they make due, up to the limits of a transaction.
-
-        Returns when the next key is due.
-        """
-        began = self._environment.monotonic()
+        """Reconcile ready keys, including those enqueued meanwhile. Returns when the next key is ready."""
+        started_at = self._environment.monotonic()
         try:
             self._trigger.run(tx, busy=self._in_bulk)
-            left = self._together
-            while left > 0 and (keys := self._due_keys(tx, left)):
-                left -= len(keys)
-                for due in keys:
-                    tx.now = self._environment.now()
-                    claim = queue.take(tx, due, token=self._name_pass, backoff=self._outcomes.backoff)
-                    if claim is not None:
-                        self._run(tx, claim)
-                    if self._environment.monotonic() - began > SLOW_SECONDS:
-                        left = 0
-                        break
+            left, deadline = self._together, started_at + MAX_TX_SECONDS
+            while left > 0 and (count := self._run_next_batch(tx, min(left, CLAIM_BATCH_SIZE), deadline)):
+                left = 0 if self._environment.monotonic() > deadline else left - count
                 self._trigger.advance(tx)
             bulk = queue.next_due(tx, queue.BULK)
             self._in_bulk = bulk is not None and bulk <= tx.now
@@ -157,33 +136,37 @@ class Passes:
         except RunAgain:
             raise
         except BaseException as error:
-            self._rests_until = began + REST_SECONDS
+            self._paused_until = started_at + WRITE_ERROR_BACKOFF_SECONDS
             log.warning("no pass can run", error=f"{type(error).__name__}: {error}")
             raise
 
-    def _name_pass(self) -> str:
-        """The token of a claim without a lease only names its pass in the log: it needs no secret from the kernel."""
-        return f"{self._started_at}/{self.ran}"
+    def _run_next_batch(self, tx: Tx, limit: int, deadline: float) -> int:
+        """The bulk lane normally comes last, so that work that is under way finishes first."""
+        for lane in (queue.MAIN, queue.BULK) if self.ran < self._bulk_turn else (queue.BULK, queue.MAIN):
+            if lane == queue.BULK:
+                self._bulk_turn = self.ran + BULK_EVERY
+            if count := self._run_batch(tx, lane, limit, deadline):
+                return count
+        return 0
 
-    def _due_keys(self, tx: Tx, left: int) -> list[queue.Due]:
-        """The next keys. Few at a time, since an urgent one may become due meanwhile.
-
-        The bundles of a large apply begin when nothing else is due, so that work under way is finished first.
-        """
-        tx.now, limit = self._environment.now(), min(left, IN_A_ROW)
-        keys = queue.due_keys(tx, limit)
-        if keys and self.ran < self._bulk_turn:
-            return keys
-        self._bulk_turn = self.ran + BULK_EVERY
-        return queue.due_in_bulk(tx, limit) or keys
+    def _run_batch(self, tx: Tx, lane: int, limit: int, deadline: float = math.inf) -> int:
+        """Reconcile ready keys of a lane until the monotonic `deadline`. Returns how many."""
+        before, tx.now = self.ran, self._environment.now()
+        for claim in queue.claim(tx, lane, limit, self._outcomes.backoff):
+            self.ran += 1
+            self._outcomes.run(claim, partial(self._reconcile, tx, claim), tx)
+            tx.now = self._environment.now()
+            if self._environment.monotonic() > deadline:
+                break
+        return self.ran - before
 
     def committed(self, next_due: float | None) -> None:
-        """Let the dispatcher look again when to begin the next transaction."""
+        """Let the dispatcher schedule the next transaction."""
         self._next_due = math.inf if next_due is None else next_due
         now = self._environment.monotonic()
         backlog = self._next_due <= self._environment.now()
-        rest = min(self._gather_seconds, BACKLOG_SECONDS) if backlog else self._gather_seconds
-        self._rests_until, self._poll_at = now + rest, now + POLL_SECONDS
+        pause = min(self._gather_seconds, BACKLOG_SECONDS) if backlog else self._gather_seconds
+        self._paused_until, self._poll_at = now + pause, now + POLL_SECONDS
         self._signal.set()
 
     def _dispatch(self) -> None:
@@ -194,44 +177,35 @@ class Passes:
                 self._signal.wait(left)
                 continue
             with suppress(Failed):
-                self._patience.write(_write_nothing)
+                self._writer.write(_write_nothing)
 
     def _seconds_left(self) -> float:
-        """Until the next pass is due. Zero or less if one is."""
+        """The time until the loop needs a transaction; zero or less if it needs one now."""
         now = self._environment.monotonic()
         due = self._next_due - self._environment.now()
         timer = min(self._trigger.due_at, self._poll_at)
-        return max(min(due, timer - now), self._rests_until - now)
+        return max(min(due, timer - now), self._paused_until - now)
 
-    def _run(self, tx: Tx, claim: Claim) -> None:
-        self.ran += 1
-        about: dict[str, Any] = {}
-        self._outcomes.run_here(tx, claim, partial(self._reconcile, tx, claim, about), about)
-
-    def _reconcile(self, tx: Tx, claim: Claim, about: dict[str, Any]) -> str:
-        """One pass; returns its outcome. `about` collects fields for the log.
-
-        After the last attempt for which a node lacked capacity, one more decision only reports that, and the key is due
-        again at once.
-        """
+    def _reconcile(self, tx: Tx, claim: Claim, fields: LogFields) -> str:
+        """Returns the outcome. If every attempt lacks capacity, a last decision only reports that."""
         controller = self._controllers.get(claim.ref.kind)
         excluded: dict[str, str] = {}
         attempts = self._domain.max_attempts
         for attempt in range(attempts + 1):
             out_of_attempts = attempt == attempts
             conflicts = attempts if out_of_attempts else 0
-            resource, decision = self._decide(claim, controller, excluded, conflicts, tx, about)
+            resource, decision = self._decide(claim, controller, excluded, conflicts, tx, fields)
             if resource is None or decision is None:
                 tx.attempt(partial(queue.settle, claim=claim))
                 return "gone" if resource is None else "no controller"
             try:
                 tx.attempt(partial(commit, claim=claim, resource=resource, decision=decision))
-            except InsufficientCapacity as short:
-                excluded[short.node] = short.reason
+            except InsufficientCapacity as shortage:
+                excluded[shortage.node] = shortage.reason
             else:
                 if out_of_attempts or decision.requeue_after is None:
                     return "lost races" if out_of_attempts else "settled"
-                about.update(_describe_wait(resource, decision))
+                fields.update(_describe_wait(resource, decision))
                 return "requeued"
         tx.attempt(partial(queue.requeue, claim=claim, delay=0.0))
         return "lost races"
@@ -243,11 +217,11 @@ class Passes:
         excluded: Mapping[str, str],
         conflicts: int,
         tx: Tx,
-        about: dict[str, Any],
+        fields: LogFields,
     ) -> tuple[Resource[Any, Any] | None, Decision | None]:
         resource = resources.find(tx, claim.ref)
         if resource is not None:
-            about["generation"] = resource.generation
+            fields["generation"] = resource.generation
         if resource is None or controller is None:
             return resource, None
         paused = pausing.decide_paused(tx, resource)
@@ -264,10 +238,10 @@ class Passes:
         return resource, replace(decision, wake=(*decision.wake, *released)) if released else decision
 
 
-def _describe_wait(resource: Resource[Any, Any], decision: Decision) -> dict[str, Any]:
+def _describe_wait(resource: Resource[Any, Any], decision: Decision) -> LogFields:
     ready = conditions.find(resources.status_to_store(resource, decision.status).conditions, "Ready")
     return {"requeue_after": decision.requeue_after, "reason": "" if ready is None else ready.reason}
 
 
 def _write_nothing(_tx: Tx) -> None:
-    """A transaction that only gives the passes the chance to run."""
+    """An empty write, which gives the loop a transaction to run in."""

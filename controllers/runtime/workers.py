@@ -1,4 +1,4 @@
-"""Worker pools: workers, and the claims that are taken for them in the transactions that make work due."""
+"""A pool of workers whose work is claimed in the transaction that makes it ready."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ POLL_SECONDS = 5.0
 class ClaimSource(Generic[C]):
     """The queue that a pool takes its claims from."""
 
-    take: Callable[[Tx, int], Sequence[C]]
-    """Claims due keys, at most the given number."""
+    claim: Callable[[Tx, int], Sequence[C]]
+    """Claims at most the given number of ready items."""
     next_due: Callable[[Tx], float | None]
     soonest: Callable[[Sequence[object]], float | None]
-    """The earliest instant at which something is due, by the notes of a transaction."""
+    """The earliest ready time among a transaction's notifications."""
 
 
 class WorkerPool(Generic[C]):
     """Runs `work` in several workers as long as there are claims; `work` calls `pop` until it returns nothing.
 
-    The writer calls `applies`, `ride` and `committed` (a `CommitHook`): keys are claimed in the same transaction that
-    made them due, which saves a commit. A dispatcher covers keys that become due later, and polls. A worker that leaves
+    The writer calls `applies`, `run` and `committed` (a `CommitHook`): items are claimed in the transaction that
+    made them ready, which saves a commit. A dispatcher polls for those that become ready later. A worker that leaves
     claims behind wakes the next one.
     """
 
@@ -51,17 +51,17 @@ class WorkerPool(Generic[C]):
         work: Callable[[], None],
         *,
         workers: int,
-        most: int,
+        max_claims: int,
         extra_claims: Callable[[], int] = lambda: 0,
     ) -> None:
-        """The pool holds at most `most` claims, and as many more as `extra_claims` returns."""
+        """The pool holds at most `max_claims` claims, plus the number that `extra_claims` returns."""
         self._store = store
-        self.patience = RetryingWriter(store, environment)
+        self.writer = RetryingWriter(store, environment)
         self._environment = environment
         self._name = name
         self._source = source
         self._work = work
-        self._most = most
+        self._max_claims = max_claims
         self._extra_claims = extra_claims
         self._ready: deque[C] = deque()
         self._idle: deque[int] = deque(range(workers))
@@ -82,11 +82,11 @@ class WorkerPool(Generic[C]):
     @property
     def free_slots(self) -> int:
         """How many more claims may be taken."""
-        return self._most + self._extra_claims() - len(self._ready) - len(self._busy)
+        return self._max_claims + self._extra_claims() - len(self._ready) - len(self._busy)
 
     @property
     def ready(self) -> Sequence[C]:
-        """Claims that no worker has begun."""
+        """Claims that no worker has started on."""
         return tuple(self._ready.copy())
 
     def start(self) -> None:
@@ -100,7 +100,7 @@ class WorkerPool(Generic[C]):
     def stop(self, timeout: float) -> tuple[C, ...]:
         """Take no more claims, wait up to `timeout` seconds for each worker, and return the claims left over."""
         self.stopping = True
-        self.patience.stop()
+        self.writer.stop()
         self._dispatcher_signal.set()
         for signal in self._wake_signals:
             signal.set()
@@ -127,11 +127,11 @@ class WorkerPool(Generic[C]):
             elif self._more_due:
                 self._dispatcher_signal.set()
 
-    def pop(self, most: int) -> list[C]:
+    def pop(self, limit: int) -> list[C]:
         """The next claims for the calling worker; none if there are none, or once the pool stops."""
         claims: list[C] = []
         with suppress(IndexError):
-            while len(claims) < most and not self.stopping:
+            while len(claims) < limit and not self.stopping:
                 claims.append(self._ready.popleft())
         if self._ready:
             self.wake()
@@ -151,7 +151,7 @@ class WorkerPool(Generic[C]):
         while not self.stopping:
             self._more_due = self._polling = True
             with suppress(Failed):
-                self.patience.write(_write_nothing)
+                self.writer.write(_write_nothing)
             self._polling = False
             self._wait_until_due()
 
@@ -184,7 +184,7 @@ class WorkerPool(Generic[C]):
         """
         limit = self.free_slots
         try:
-            claims = self._source.take(tx, limit) if limit > 0 else ()
+            claims = self._source.claim(tx, limit) if limit > 0 else ()
             return claims, len(claims) >= limit, self._source.next_due(tx) if self._polling else None
         except TransactionLost:
             raise
@@ -205,4 +205,4 @@ class WorkerPool(Generic[C]):
 
 
 def _write_nothing(_tx: Tx) -> None:
-    """A transaction that only gives the pool the chance to claim."""
+    """An empty write, which gives the pool a transaction to claim in."""

@@ -43,6 +43,9 @@ def upgrade() -> None:
         sa.PrimaryKeyConstraint("id", name=op.f("pk_undo_guards")),
     )
     op.create_index(op.f("ix_undo_guards_ended_at"), "undo_guards", ["ended_at"])
+    op.add_column("queue", sa.Column("sequence", sa.BigInteger(), nullable=False, server_default="0"))
+    op.drop_index("ix_queue_lane_available_at", table_name="queue")
+    op.create_index("ix_queue_lane_available_at", "queue", ["lane", "available_at", "sequence"])
     op.create_table(
         "catalogs",
         sa.Column("pool", sa.Text(), nullable=False),

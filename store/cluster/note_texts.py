@@ -48,7 +48,7 @@ def decode(text: str) -> list[object]:
 def _concerns_others(note: object) -> bool:
     """The server that wakes a built-in key reconciles it; if it dies first, the others find the key when they poll."""
     if isinstance(note, KeyDue):
-        return queue.lane_of(note.ref) != queue.HERE
+        return queue.lane_of(note.ref) != queue.MAIN
     return type(note).__module__ == notifications.__name__ and not isinstance(note, RevisionAdded)
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from sqlalchemy import Engine
 
-from rmctl.store import queue
 from rmctl.store.cluster.health import Health
 from rmctl.store.cluster.writer import SharedConnection, SharedWriter
 from rmctl.store.db.lock import FolderLock
@@ -52,9 +51,7 @@ class SharedStore(Store):
     def _open_writer(self) -> tuple[SharedConnection, SharedWriter]:
         connection = self._connect()
         try:
-            writer = SharedWriter(
-                self._environment, self.watches, connection, self._listeners, queue.write_wakes, self.health
-            )
+            writer = SharedWriter(self._environment, self.watches, connection, self._listeners, self.health)
         except BaseException:
             connection.close()
             raise

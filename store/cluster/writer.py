@@ -58,10 +58,9 @@ class SharedWriter(Writer):
         watches: WatchTable,
         connection: SharedConnection,
         listeners: list[Listener],
-        before_commit: Callable[[Tx], None],
         health: Health,
     ) -> None:
-        super().__init__(environment, watches, connection, listeners, before_commit)
+        super().__init__(environment, watches, connection, listeners)
         self._health = health
         connection.begin(writing=True)
         tx = self._transaction()

@@ -10,10 +10,9 @@ from typing import Any
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store.db.scopes import Scope
-from rmctl.store.db.wakes import Wakes
 
 AnyResource = Resource[Any, Any]
-Mark = tuple[int, int, int]
+Mark = tuple[int, int]
 MAX_ENTRIES = 4096
 """The limit for resources, and separately for the lists of each table."""
 KEY_COLUMNS: dict[str, str] = {}
@@ -37,8 +36,6 @@ class Cache:
         """One entry for each write to a resource in the open transaction."""
         self._listed: list[tuple[str, Hashable]] = []
         self._was_cleared = False
-        self.wakes = Wakes()
-        self.queued: set[Ref] = set()
 
     def find(self, ref: Ref) -> AnyResource | None:
         resource = self._resources.get(ref)
@@ -116,17 +113,16 @@ class Cache:
 
     def mark(self) -> Mark:
         """The position to which `undo` returns."""
-        return len(self.written), len(self._listed), self.wakes.mark()
+        return len(self.written), len(self._listed)
 
-    def undo(self, mark: Mark = (0, 0, 0)) -> None:
-        written, listed, wakes = mark
+    def undo(self, mark: Mark = (0, 0)) -> None:
+        written, listed = mark
         for ref in self.written[written:]:
             self._evict(ref)
         for name, key in self._listed[listed:]:
             self.evict_list(name, key)
         del self.written[written:], self._listed[listed:]
         self._missing.clear()
-        self.wakes.undo(wakes)
         if self._was_cleared:  # anything that was read since then may reflect a write that is now undone
             self.clear()
 
@@ -134,7 +130,6 @@ class Cache:
         self.written.clear()
         self._listed.clear()
         self._was_cleared = False
-        self.wakes.committed()
 
     def clear(self) -> None:
         """Evict everything, because resources may have changed in unknown ways."""

@@ -132,7 +132,8 @@ queue = Table(
     Column("last_run_at", Double),
     Column("lane", Integer, nullable=False, server_default="0"),
     Column("server", Text),
-    Index("ix_queue_lane_available_at", "lane", "available_at"),
+    Column("sequence", BigInteger, nullable=False, server_default="0"),
+    Index("ix_queue_lane_available_at", "lane", "available_at", "sequence"),
 )
 effects = Table(
     "effects",

@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
-from itertools import groupby
+from itertools import count, groupby
 from operator import itemgetter
 from typing import Any, Protocol
 
@@ -23,13 +23,13 @@ from sqlalchemy import Dialect
 
 from rmctl.store.db.scopes import Scope
 from rmctl.store.db.statements import ANY_KEY, Statement, Values
-from rmctl.store.db.tables import events, generations, labels, resources
+from rmctl.store.db.tables import events, generations, labels, queue, resources
 from rmctl.store.errors import RunAgain
 
 Row = tuple[Statement, Values, Scope]
 Run = tuple[Statement, list[Values]]
-INDEPENDENT_OWNERS = frozenset({events.name, generations.name, labels.name})
-"""Tables in which the rows of different resources may be written in any order."""
+INDEPENDENT_OWNERS = {events.name: "uid", generations.name: "uid", labels.name: "uid", queue.name: "name"}
+"""Tables in which the rows of different resources may be written in any order, and the column that tells them apart."""
 
 
 class Connection(Protocol):
@@ -43,8 +43,10 @@ class WriteBuffer:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self.deferring = False
-        self.numbers: dict[str, int] = {}
-        """By table, the last number that a row has got."""
+        self.numbers: dict[Hashable, int] = {}
+        """Counters that save a query: a table's last row number, or a queue key's `wakes`. A rollback clears them."""
+        self.sequence = count()
+        """Orders the writes of this connection. It is never reset."""
         self._rows: list[Row] = []
         self._scopes: defaultdict[str, list[Scope]] = defaultdict(list)
         """The scopes of the rows, by table."""
@@ -69,8 +71,22 @@ class WriteBuffer:
         if self._rows:
             for table in query.reads():
                 if table in self._scopes and self._affects(table, query, parameters):
-                    self.flush()
+                    if query.reads() == {queue.name} and not self._parts:
+                        self._flush_queue()
+                    else:
+                        self.flush()
                     return
+
+    def _flush_queue(self) -> None:
+        """The queue is read between reconciles. It has no foreign keys, so other tables can keep gathering rows."""
+        self.check()
+        try:
+            self._write([row for row in self._rows if row[0].table == queue.name])
+        except Exception as error:
+            raise self.give_up() from error
+        self._rows = [row for row in self._rows if row[0].table != queue.name]
+        self._keys = {(query, table): keys for (query, table), keys in self._keys.items() if table != queue.name}
+        del self._scopes[queue.name]
 
     def _affects(self, table: str, query: Statement, parameters: Values) -> bool:
         key = query.key_of(query.scope(parameters))
@@ -140,7 +156,8 @@ class WriteBuffer:
         for row in rows:
             tables[row[0].table].append(row)
         for table, listed in tables.items():
-            for statement, values in _merged_runs(listed) if table in INDEPENDENT_OWNERS else _runs(listed):
+            owner = INDEPENDENT_OWNERS.get(table)
+            for statement, values in _merged_runs(listed, owner) if owner else _runs(listed):
                 changed = statement.run_all(self._connection.driver, self._connection.dialect, values)
                 if statement.single_row and changed != len(values):
                     raise LookupError(f"{statement.table} differs from the memory of the server")
@@ -156,7 +173,7 @@ def _runs(rows: Sequence[Row]) -> list[Run]:
     return [(statement, [row[1] for row in run]) for statement, run in groupby(rows, itemgetter(0))]
 
 
-def _merged_runs(rows: Sequence[Row]) -> list[Run]:
+def _merged_runs(rows: Sequence[Row], owner: str) -> list[Run]:
     """A row joins the first run of its statement in which it overtakes no row of the same resource.
 
     An insert and a delete for each of many resources thus make two runs, instead of two per resource.
@@ -166,10 +183,10 @@ def _merged_runs(rows: Sequence[Row]) -> list[Run]:
     of_owner: dict[Hashable, int] = {}
     for statement, values, scope in rows:
         indexes = of_statement[statement]
-        at = bisect_left(indexes, of_owner.get(scope["uid"], 0))
+        at = bisect_left(indexes, of_owner.get(scope[owner], 0))
         if at == len(indexes):
             indexes.append(len(runs))
             runs.append((statement, []))
         runs[indexes[at]][1].append(values)
-        of_owner[scope["uid"]] = indexes[at]
+        of_owner[scope[owner]] = indexes[at]
     return runs

@@ -33,7 +33,6 @@ MAX_BATCH = 256
 CROWD = 4
 """From this many callers in a batch on, the writer waits for them to return with their next write."""
 LINGER_SECONDS = 0.001
-TURN_SECONDS = 0.005
 Listener = Callable[[Sequence[object]], None]
 
 
@@ -92,26 +91,6 @@ class LostByHook(TransactionLost):
     """The database gave up the transaction while a hook ran."""
 
 
-class CpuTurn:
-    """Best-effort lock that lets one CPU-bound thread run at a time.
-
-    The interpreter runs one thread at a time anyway, and each statement releases it. Without turns, threads would
-    switch a thousand times more often, which costs more than the statements. A thread waits for TURN_SECONDS at most.
-    """
-
-    def __init__(self) -> None:
-        self._lock = Lock()
-
-    @contextmanager
-    def acquire(self) -> Iterator[None]:
-        acquired = self._lock.acquire(timeout=TURN_SECONDS)
-        try:
-            yield
-        finally:
-            if acquired:
-                self._lock.release()
-
-
 class Writer:
     """Carries out every write of a store, one transaction at a time.
 
@@ -125,10 +104,7 @@ class Writer:
         watches: WatchTable,
         connection: PinnedConnection,
         listeners: list[Listener],
-        before_commit: Callable[[Tx], None],
     ) -> None:
-        """`before_commit` writes what the functions have left in memory."""
-        self._before_commit = before_commit
         self._environment = environment
         self._watches = watches
         self._connection = connection
@@ -148,7 +124,6 @@ class Writer:
         self._expected = 0
         self._writing = False
         self._stopping = False
-        self.turn = CpuTurn()
         self.publishing = RLock()
         """Held during a transaction, until every listener has seen its notes."""
         self.commits = 0
@@ -254,14 +229,12 @@ class Writer:
     def _run_and_commit(self, requests: list[Request], *, hooks: bool, deferring: bool) -> None:
         with self.publishing:
             with self._rolled_back_on_error():
-                with self.turn.acquire():
-                    if not self._run_all(requests, savepoints=False, deferring=deferring) and len(requests) > 1:
-                        self._run_all(requests, savepoints=True, deferring=deferring)
-                    done = [request for request in requests if request.error is None]
-                    notes = [note for request in done for note in request.notes]
-                    ran = self._run_hooks(notes) if done and hooks else []
+                if not self._run_all(requests, savepoints=False, deferring=deferring) and len(requests) > 1:
+                    self._run_all(requests, savepoints=True, deferring=deferring)
+                done = [request for request in requests if request.error is None]
+                notes = [note for request in done for note in request.notes]
+                ran = self._run_hooks(notes) if done and hooks else []
                 if done:
-                    self._before_commit(self._transaction())
                     self._connection.buffer.flush()
                     self._store(notes)
                 else:

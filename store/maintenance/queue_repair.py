@@ -8,7 +8,7 @@ from rmctl.resources.names import Ref
 from rmctl.store.db.tables import queue as table
 from rmctl.store.db.tables import resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.queue import enqueue, write_wakes
+from rmctl.store.queue import enqueue
 
 
 def rebuild(tx: Tx) -> tuple[int, int]:
@@ -19,7 +19,6 @@ def rebuild(tx: Tx) -> tuple[int, int]:
     resource = select(resources.c.uid).where(
         resources.c.kind == table.c.kind, resources.c.project == table.c.project, resources.c.name == table.c.name
     )
-    write_wakes(tx)
     dropped = int(tx.write(delete(table).where(~resource.exists())).rowcount)
     tx.write(update(table).where(table.c.token_hash.is_(None)).values(errors=0, conflicts=0, available_at=tx.now))
     woken = 0

@@ -21,6 +21,7 @@ from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
 from tests.support.http_serving import API, TOKEN, Served, a_document, serving
+from tests.support.queue_keys import lease_due
 
 METRIC = "rm_queue_oldest_due_seconds "
 
@@ -357,7 +358,7 @@ def test_how_long_the_key_waits_that_is_due_longest_is_a_metric(served):
 
     served.store.write(wait)
     assert told() >= 3600.0
-    served.store.write(lambda tx: queue.claim(tx, limit=9, token=lambda: "t", backoff=float))
+    served.store.write(lease_due)
     assert told() >= 3600.0
     served.store.write(lambda tx: queue.remove(tx, Ref("pool", "late")))
     assert told() == 0.0

@@ -1,4 +1,4 @@
-"""The queue protocol of built-in kinds against a dictionary, through the real writer and its caches."""
+"""The order of claims within transactions, compared with a dictionary, through the real writer and its buffer."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Refused(Exception):
 
 @dataclass
 class Model:
-    """Applies each step to the queue and to `entries`."""
+    """Applies each step to the queue and to `entries`, whose order breaks ties."""
 
     clock: Clocked
     entries: dict[Ref, Entry] = field(default_factory=dict)
@@ -96,13 +96,15 @@ class Model:
         queue.enqueue(tx, ref, at)
         entry = self.entries.get(ref, Entry(at))
         earliest = max(at, entry.failed_at + queue.FAILING_SECONDS) if entry.errors else at
+        if earliest < entry.ready_at:
+            del self.entries[ref]
         self.entries[ref] = replace(entry, ready_at=min(entry.ready_at, earliest))
 
     def reconcile(self, tx: Tx, step: Reconcile) -> None:
         ready = {ref: entry for ref, entry in self.entries.items() if entry.ready_at <= tx.now}
         rank = {ref: entry.ready_at - HEAD_START_SECONDS[ref.kind] for ref, entry in ready.items()}
         claims = take_due(tx, limit=1)
-        assert [rank.get(claim.ref) for claim in claims] == sorted(rank.values())[:1]
+        assert [claim.ref for claim in claims] == sorted(rank, key=rank.__getitem__)[:1]
         for claim in claims:
             errors = self.entries[claim.ref].errors
             for ref in step.enqueues:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
 
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule, run_state_machine_as_test
-from sqlalchemy import Connection, delete, select
+from sqlalchemy import delete, select
 
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
@@ -20,34 +22,43 @@ from rmctl.resources.names import Ref
 from rmctl.resources.wire import to_wire
 from rmctl.store import changes, queue, resources
 from rmctl.store.db import tables
-from rmctl.store.db.engine import open_engine
-from rmctl.store.db.schema import prepare
 from rmctl.store.db.tables import schema
-from rmctl.store.db.transaction import PinnedConnection, Tx
+from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict
-from rmctl.store.queue import LEASE_SECONDS, Claim
+from rmctl.store.queue import LEASE_SECONDS, Claim, Lease
+from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import backoff
 from tests.support.sampling import share
 
+T = TypeVar("T")
 CLOCK = Clocked()
-CONNECTIONS: list[Connection] = []
+STORES: list[Store] = []
 """That of the running test."""
 KEYS = st.sampled_from([Ref("pool", name) for name in "ab"])
 DOCUMENTS = st.sampled_from([a_pool(maxRestartsPerHour=number) for number in (1, 2)])
 FINALIZER = "test/kept"
+ENDINGS = st.sampled_from(["settle", "requeue", "fail", "rerun", "release"])
 
 
-@contextmanager
-def transaction() -> Iterator[Tx]:
-    with CONNECTIONS[-1].begin():
-        yield Tx(PinnedConnection(CONNECTIONS[-1]), CLOCK.now(), writable=True, new_uuid=CLOCK.uuid, watches=WATCHES)
+def write(fn: Callable[[Tx], T]) -> T:
+    return STORES[-1].write(fn)
+
+
+def read() -> AbstractContextManager[Tx]:
+    return STORES[-1].read()
+
+
+def queue_rows() -> dict[Ref, Any]:
+    with read() as tx:
+        return {Ref(row.kind, row.name, row.project): row for row in queue.list_all(tx)}
 
 
 def contents() -> list[list[tuple[Any, ...]]]:
     """Of every table that a pass over these keys could touch."""
-    with transaction() as tx:
+    with read() as tx:
         touched = (tables.resources, tables.queue, tables.changes, tables.events, tables.labels)
         return [[tuple(row) for row in tx.execute(select(table).order_by(*table.primary_key))] for table in touched]
 
@@ -79,9 +90,8 @@ class QueueAndResources(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        with transaction() as tx:
-            for table in reversed(schema.sorted_tables):
-                tx.write(delete(table))
+        used = [table for table in reversed(schema.sorted_tables) if table is not tables.commits]
+        write(lambda tx: [tx.write(delete(table)) for table in used])
         CLOCK.time = 1_000.0
         self.known: dict[Ref, Known] = {}
         self.woken: dict[Ref, float] = {}
@@ -99,20 +109,20 @@ class QueueAndResources(RuleBasedStateMachine):
     @rule(ref=KEYS, document=DOCUMENTS)
     def apply(self, ref: Ref, document: Any) -> None:
         known = self.known.get(ref)
-        with transaction() as tx:
-            found = resources.find(tx, ref)
-            if found is None:
-                resources.create(tx, ref, document, finalizers=(FINALIZER,))
-                assert known is None
-                self.known[ref] = Known(document)
-                self.wake(ref)
-                return
-            assert known is not None
-            if known.deleting and document != known.document:
-                with pytest.raises(BeingDeleted):
-                    resources.replace(tx, found, document=document)
-                return
-            stored = resources.replace(tx, found, document=document)
+        found = write(partial(resources.find, ref=ref))
+        if found is None:
+            write(lambda tx: resources.create(tx, ref, document, finalizers=(FINALIZER,)))
+            assert known is None
+            self.known[ref] = Known(document)
+            self.wake(ref)
+            return
+        assert known is not None
+        replace = partial(resources.replace, resource=found, document=document)
+        if known.deleting and document != known.document:
+            with pytest.raises(BeingDeleted):
+                write(replace)
+            return
+        stored = write(replace)
         if document == known.document:
             assert stored is found
         else:
@@ -122,18 +132,16 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @rule(ref=KEYS)
     def delete(self, ref: Ref) -> None:
-        with transaction() as tx:
-            found = resources.find(tx, ref)
-            if found is not None:
-                resources.request_deletion(tx, found)
+        found = write(partial(resources.find, ref=ref))
+        if found is not None:
+            write(partial(resources.request_deletion, resource=found))
         if found is not None and not self.known[ref].deleting:
             self.known[ref].deleting = True
             self.wake(ref)
 
     @rule(ref=KEYS)
     def poke(self, ref: Ref) -> None:
-        with transaction() as tx:
-            queue.enqueue(tx, ref)
+        write(partial(queue.enqueue, ref=ref))
         self.wake(ref)
 
     @rule(seconds=st.sampled_from([0.1, 1.0, 5.0, 31.0, LEASE_SECONDS]))
@@ -148,31 +156,54 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @rule(target=held)
     def claim(self) -> Any:
-        expired = {ref for ref, claim in self.owner.items() if not self.live(ref)}
-        with transaction() as tx:
-            taken = queue.claim(tx, limit=1, token=CLOCK.token, backoff=lambda errors: 2.0**errors)
-            rows = {Ref(row.kind, row.name, row.project): row for row in queue.list_all(tx)}
-            found = resources.find(tx, taken[0].ref) if taken else None
-        for ref in expired:  # whose row was looked at has lost its claim, and is one error further
-            if rows[ref].expires_at is None:
-                self.owner.pop(ref)
-                self.failed[ref] = CLOCK.time
-        if not taken:
+        """With a lease, as for custom kinds."""
+        claims = write(lambda tx: list(queue.claim(tx, queue.MAIN, 1, backoff, lease=Lease(CLOCK.token))))
+        self._follow_claims(claims)
+        if not claims:
             return multiple()
-        (claim,) = taken
-        assert not self.live(claim.ref), "two live claims on one key"
+        (claim,) = claims
         self.owner[claim.ref] = claim
-        self.woken.pop(claim.ref, None)
-        return Held(claim, found)
+        return Held(claim, write(partial(resources.find, ref=claim.ref)))
 
-    @rule(one=held, how=st.sampled_from(["settle", "requeue", "fail", "rerun", "release"]))
+    @rule(ref=KEYS, how=ENDINGS, during=st.booleans())
+    def enqueue_and_reconcile(self, ref: Ref, how: str, during: bool) -> None:
+        """Without a lease, as for built-in kinds. The key may be enqueued again `during` its reconcile."""
+
+        def reconcile(tx: Tx) -> Held | None:
+            queue.enqueue(tx, ref)
+            for claim in queue.claim(tx, queue.MAIN, 1, backoff):
+                one = Held(claim, resources.find(tx, claim.ref))
+                if during:
+                    queue.enqueue(tx, claim.ref)
+                tx.attempt(partial(self._end, one=one, how=how))
+                return one
+            return None
+
+        one = write(reconcile)
+        self.wake(ref)
+        self._follow_claims([] if one is None else [one.claim])
+        if one is not None:
+            if during:
+                self.wake(one.claim.ref)
+            self.ended[one.claim.ref] = CLOCK.time
+            self._follow(one.claim.ref, one, how)
+
+    def _follow_claims(self, claims: list[Claim]) -> None:
+        for claim in claims:
+            assert claim.ref not in self.owner, "two claims on one key"
+            self.woken.pop(claim.ref, None)
+        rows = queue_rows()
+        for ref in [ref for ref in self.owner if not self.live(ref) and rows[ref].expires_at is None]:
+            del self.owner[ref]  # its expired lease was revoked, which counts as an error
+            self.failed[ref] = CLOCK.time
+
+    @rule(one=held, how=ENDINGS)
     def finish(self, one: Held, how: str) -> None:
         ref = one.claim.ref
         valid = self.owner.get(ref) is one.claim and self.live(ref)
         before = contents()
         try:
-            with transaction() as tx:
-                self._end(tx, one, how)
+            write(partial(self._end, one=one, how=how))
         except ClaimLost:
             assert not valid, "a live claim was refused"
             assert contents() == before, "a lost claim has written"
@@ -180,8 +211,7 @@ class QueueAndResources(RuleBasedStateMachine):
         except Conflict:
             assert valid, "a lost claim got as far as the resource"
             assert contents() == before, "a pass that lost a race has written"
-            with transaction() as tx:
-                queue.rerun(tx, one.claim, 8.0)
+            write(partial(queue.rerun, claim=one.claim, delay=8.0))
             how = "rerun"
         assert valid, "a lost claim was taken"
         del self.owner[ref]
@@ -213,8 +243,7 @@ class QueueAndResources(RuleBasedStateMachine):
             self.woken.pop(ref, None)
         elif how in ("rerun", "release"):
             self.woken.setdefault(ref, CLOCK.time)
-        with transaction() as tx:
-            row = next((row for row in queue.list_all(tx) if row.name == ref.name), None)
+        row = queue_rows().get(ref)
         if how == "settle" and ref not in self.woken:
             assert row is None, "a settled key that nobody woke is still there"
         if how == "fail" or (how == "rerun" and one.claim.conflicts >= queue.RERUNS):
@@ -224,15 +253,14 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @invariant()
     def what_is_stored_is_what_was_acknowledged(self) -> None:
-        with transaction() as tx:
+        with read() as tx:
             stored = {r.ref: Known(r.document, r.generation, r.deleting) for r in resources.list_all(tx, "pool")}
             ahead = [r.ref for r in resources.list_all(tx, "pool") if r.status.observed_generation > r.generation]
         assert (stored, ahead) == (self.known, [])
 
     @invariant()
     def no_wake_is_lost_or_put_off(self) -> None:
-        with transaction() as tx:
-            rows = {Ref(row.kind, row.name, row.project): row for row in queue.list_all(tx)}
+        rows = queue_rows()
         for ref in self.owner:
             assert ref in rows, f"{ref} is claimed and not in the queue"
         for ref, at in self.woken.items():
@@ -245,7 +273,7 @@ class QueueAndResources(RuleBasedStateMachine):
 
     @invariant()
     def a_view_of_the_changes_is_the_table(self) -> None:
-        with transaction() as tx:
+        with read() as tx:
             view: dict[Ref, Any] = {}
             for change in changes.since(tx, 0, kind="pool", limit=10_000):
                 view[change.ref] = None if change.type == "DELETED" else change.document
@@ -257,10 +285,11 @@ class QueueAndResources(RuleBasedStateMachine):
 @pytest.mark.parametrize(
     ("database", "examples"), [("sqlite", 150), pytest.param("postgres", 30, marks=pytest.mark.needs("postgres"))]
 )
-def test_queue_and_resources(database: str, examples: int) -> None:
-    engine = open_engine(None) if database == "sqlite" else postgres.open_engine(postgres.emptied())
-    prepare(engine, CLOCK)
+def test_queue_and_resources(database: str, examples: int, tmp_path: Path) -> None:
+    if database == "sqlite":
+        STORES[:] = [Store.in_memory(CLOCK, WATCHES)]
+    else:
+        STORES[:] = [postgres.open_store(postgres.emptied(), tmp_path, CLOCK)]
     limits = settings(max_examples=share(examples), stateful_step_count=40, suppress_health_check=list(HealthCheck))
-    with engine.connect() as connection:
-        CONNECTIONS[:] = [connection]
+    with closing(STORES[-1]):
         run_state_machine_as_test(QueueAndResources, settings=limits)

@@ -207,7 +207,8 @@ class CascadeStage:
 
     def _has_due_keys(self) -> bool:
         with self.store.read() as tx:
-            return bool(queue.due_keys(tx, 1))
+            ready_at = queue.next_due(tx)
+            return ready_at is not None and ready_at <= tx.now
 
     def _follow_instances(self) -> None:
         for made in self.world.standing:

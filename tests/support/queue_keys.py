@@ -1,9 +1,7 @@
-"""Takes built-in keys from the work queue as the reconcile loop does: in the open transaction, without a lease."""
+"""Claims keys from the work queue as the reconcile loops do."""
 
 from __future__ import annotations
 
-from functools import partial
-from itertools import count
 from typing import Any
 
 from rmctl.controllers.runtime.commit import commit
@@ -13,35 +11,34 @@ from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
-from rmctl.store.queue import Claim
+from rmctl.store.queue import Claim, Lease
 from rmctl.store.store import Store
 
-_numbers = count()
-_take = partial(queue.take, token=lambda: f"token-{next(_numbers)}", backoff=lambda errors: 2.0**errors)
+
+def backoff(errors: int) -> float:
+    return 2.0**errors
 
 
 def take_due(tx: Tx, limit: int = 100) -> list[Claim]:
-    """The next ready keys, in the order in which they would be reconciled."""
-    claims = (_take(tx, due) for due in queue.due_keys(tx, limit))
-    return [claim for claim in claims if claim is not None]
+    """Claim the next ready keys of built-in kinds for this transaction."""
+    return list(queue.claim(tx, queue.MAIN, limit, backoff))
+
+
+def lease_due(tx: Tx, limit: int = 100, lane: int = queue.MAIN) -> list[Claim]:
+    """Claim the next ready keys with a lease, so that a later transaction can end the claims."""
+    return list(queue.claim(tx, lane, limit, backoff, lease=Lease(lambda: f"token-{tx.new_uuid()}")))
+
+
+def claim_key(tx: Tx, ref: Ref) -> Claim:
+    """Enqueue a key of a built-in kind, and claim it for this transaction."""
+    queue.enqueue(tx, ref)
+    return next(claim for claim in queue.claim(tx, queue.MAIN, 100, backoff) if claim.ref == ref)
 
 
 def commit_decision(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> None:
-    """Enqueue and take the key of a resource, and commit a decision about it."""
-    queue.enqueue(tx, resource.ref)
-    (due,) = (key for key in queue.due_keys(tx, 100) if Ref(key.kind, key.name, key.project) == resource.ref)
-    claim = _take(tx, due)
-    assert claim is not None
-    commit(tx, claim, resource, decision)
+    commit(tx, claim_key(tx, resource.ref), resource, decision)
 
 
 def reconcile_next(store: Store, passes: Passes) -> bool:
     """Reconcile the next ready key in a transaction of its own. False if no key is ready."""
-
-    def reconcile(tx: Tx) -> bool:
-        claims = take_due(tx, limit=1)
-        for claim in claims:
-            passes._run(tx, claim)
-        return bool(claims)
-
-    return store.write(reconcile)
+    return store.write(lambda tx: passes._run_batch(tx, queue.MAIN, limit=1) > 0)

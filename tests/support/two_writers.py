@@ -35,7 +35,7 @@ def main(database: Path, log: Path) -> int:
     completed = 0
     with log.open("a") as notes:
         while claims := store.write(
-            lambda tx: queue.claim(tx, limit=AT_ONCE, token=environment.token, backoff=lambda _: 1.0)
+            lambda tx: list(queue.claim(tx, queue.MAIN, AT_ONCE, lambda _: 1.0, lease=queue.Lease(environment.token)))
         ):
             for claim in claims:
                 notes.write(f"{claim.ref.name}\n")

@@ -1,4 +1,4 @@
-"""Passes of custom kinds, each in a runner process and with a deadline."""
+"""Reconciles custom kinds, each key in a runner process and with a deadline."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from rmctl.controllers.definitions.server.fairness import RunnerQuota
 from rmctl.controllers.runtime import pausing
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision
-from rmctl.controllers.runtime.outcomes import ExpectedFailure, Outcomes, Steps, Stopped
+from rmctl.controllers.runtime.outcomes import ExpectedFailure, LogFields, Outcomes, Stopped
 from rmctl.controllers.runtime.workers import ClaimSource, WorkerPool
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined
@@ -37,14 +37,14 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost
 from rmctl.store.notifications import KeyDue
-from rmctl.store.queue import Claim
+from rmctl.store.queue import Claim, Lease
 from rmctl.store.store import Store, notes_of
 
 log = structlog.get_logger("rmctl.pass")
 RETRY_UNUSABLE_SECONDS = 15.0
-"""Between two passes over a resource whose definition is missing or cannot be loaded."""
+"""The retry interval for a resource whose definition is missing or cannot be loaded."""
 Failure = ExpectedFailure | Stopped
-"""Why a pass has no decision: recorded on the resource and retried, or given up since the server stops."""
+"""Why a reconcile has no decision."""
 
 
 class Unfinished(NamedTuple):
@@ -78,7 +78,7 @@ class RunnerSource(Protocol):
     """As `Pool`."""
 
     def take(self, path: Path, digest: str, project: str, /) -> Any: ...
-    def give_back(self, process: Any, said: Document, /) -> None: ...
+    def give_back(self, process: Any, reply: Document, /) -> None: ...
     def retire(self, process: Any, *, now: bool = False) -> None: ...
     def close(self) -> None: ...
 
@@ -92,8 +92,8 @@ class DefinitionSource(Protocol):
 class DefinitionPasses:
     """Reconciles the resources of custom kinds, for the host of definitions.
 
-    Up to `workers` runners work at once, and as many again in passes of more than 5 seconds. A failed pass is retried
-    with a backoff. A pass that is given up because the server stops is due again at once.
+    Up to `workers` runners work concurrently, plus as many on long reconciles (see `RunnerQuota`). A reconcile holds a
+    lease on its key, and decides outside of any transaction.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class DefinitionPasses:
         self._has_workflow = has_workflow
         self._stopping = False
         self.watched: dict[Ref, dict[Path, tuple[int, int, int] | None]] = {}
-        """Files that wake a resource when they change, with their state before its last pass."""
+        """Files whose change enqueues a resource, with their state before its last reconcile."""
         self._workers: WorkerPool[Claim] = WorkerPool(
             store,
             environment,
@@ -123,33 +123,26 @@ class DefinitionPasses:
             ClaimSource(self.take, lambda tx: self._quota.next_due(tx, self._workers.ready), _next_due),
             self._work,
             workers=2 * workers,
-            most=workers,
+            max_claims=workers,
             extra_claims=lambda: min(len(self._quota.long_running()), workers),
         )
-        self._outcomes = Outcomes(store, environment, self._workers.patience)
+        self._outcomes = Outcomes(environment, self._workers.writer)
         self._quota = RunnerQuota(workers, self._outcomes.backoff, environment.monotonic)
 
     def start(self) -> None:
         self._workers.start()
 
     def stop(self, timeout: float = 5.0) -> None:
-        """Interrupt the runners. Passes that have not finished are given up, and their keys are due at once."""
+        """Interrupt the runners. Unfinished reconciles are abandoned, and their keys are released."""
         self._stopping = True
         self._pool.close()
-        self._outcomes.release(self._workers.stop(timeout))
+        self._store.write_all([partial(queue.release, claim=claim) for claim in self._workers.stop(timeout)])
 
     def take(self, tx: Tx, limit: int) -> Sequence[Claim]:
-        """Claim due keys. None once `stop` was called, since given up keys are due at once."""
+        """Claim ready keys. None after `stop`, which would otherwise claim the released keys again."""
         if self._stopping:
             return ()
-        claim = partial(
-            queue.claim,
-            token=self._environment.token,
-            backoff=self._outcomes.backoff,
-            lease=self._lease,
-            lane=queue.DEFINED,
-        )
-        return self._quota.take(tx, limit, self._workers.ready, claim)
+        return self._quota.claim(tx, limit, self._workers.ready, Lease(self._environment.token, self._lease))
 
     def _work(self) -> None:
         while claims := self._workers.pop(1):
@@ -157,13 +150,10 @@ class DefinitionPasses:
                 self.run(claims[0])
 
     def run(self, claim: Claim) -> None:
-        """One pass over a claimed key. Its failure is recorded, not raised."""
-        about: dict[str, Any] = {}
-        one = self._outcomes.run_logged(claim, self._pass(claim, about), about)
-        with suppress(StopIteration):  # there is nothing to write if the claim was lost
-            self._outcomes.carry_out([(one, next(one))])
+        """Reconcile a claimed key. A failure is recorded, not raised."""
+        self._outcomes.run(claim, partial(self._reconcile, claim))
 
-    def _pass(self, claim: Claim, about: dict[str, Any]) -> Steps:
+    def _reconcile(self, claim: Claim, fields: LogFields) -> str:
         with self._store.read() as tx:
             resource = resources.find(tx, claim.ref)
             paused = None if resource is None else pausing.decide_paused(tx, resource)
@@ -171,21 +161,21 @@ class DefinitionPasses:
         if resource is None:
             self.watched.pop(claim.ref, None)
             self._quota.clear_missed_deadline(claim.ref)
-            yield partial(queue.settle, claim=claim)
+            self._store.write(partial(queue.settle, claim=claim))
             return "gone"
-        about["generation"] = resource.generation
-        result = paused or self._decide(claim, resource, unfinished, about)
+        fields["generation"] = resource.generation
+        result = paused or self._decide(claim, resource, unfinished, fields)
         if not isinstance(result, Decision):
             raise result
         decision = result if paused else self._quota.slow_down(claim.ref, result)
-        yield partial(commit_and_cancel_runs, claim=claim, resource=resource, decision=decision)
+        self._store.write(partial(commit_and_cancel_runs, claim=claim, resource=resource, decision=decision))
         if decision.requeue_after is None:
             return "settled"
-        about["requeue_after"] = decision.requeue_after
+        fields["requeue_after"] = decision.requeue_after
         return "requeued"
 
     def _decide(
-        self, claim: Claim, resource: Resource[Any, Any], unfinished: Unfinished, about: dict[str, Any]
+        self, claim: Claim, resource: Resource[Any, Any], unfinished: Unfinished, fields: LogFields
     ) -> Decision | Failure:
         try:
             source, runner = self._take_runner(resource.ref)
@@ -194,13 +184,13 @@ class DefinitionPasses:
                 return Stopped()
             reason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
             return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS)
-        about["digest"], about["runner"] = source.digest[:12], runner.pid
+        fields["digest"], fields["runner"] = source.digest[:12], runner.pid
         lease = runner.deadline + self._lease
         broker = EffectBroker(self._store, self._environment, claim, resource, lease, self._has_workflow)
         answer = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
         if not isinstance(answer, Answer):
             return answer
-        about["reason"] = answer.reason
+        fields["reason"] = answer.reason
         self._watch_files(resource.ref, answer)
         now, random = self._environment.now(), self._environment.random()
         decision = decision_of(resource, answer, again=broker.made, run=broker.run, now=now, random=random)
@@ -209,7 +199,7 @@ class DefinitionPasses:
         )
 
     def _take_runner(self, ref: Ref) -> tuple[Source, Any]:
-        """A runner that has loaded the present file, also if that is saved meanwhile. Raises Undefined, Unusable."""
+        """A runner that has loaded the current file, even if it is saved meanwhile. Raises Undefined, Unusable."""
         source = self._definitions.find(ref)
         while True:
             try:
@@ -223,11 +213,11 @@ class DefinitionPasses:
     def _run_definition(
         self, runner: Runner, claim: Claim, broker: EffectBroker, message: Document
     ) -> Answer | Failure:
-        """The validated result of a pass. A runner that broke the protocol or missed its deadline is not used again."""
+        """The validated result. A runner that broke the protocol or missed its deadline is retired."""
         try:
-            said = self._converse(runner, claim, broker, message)
+            reply = self._converse(runner, claim, broker, message)
             self._quota.clear_missed_deadline(claim.ref)
-            result = self._failure(runner, said) if "failed" in said else read_answer(said)
+            result = self._failure(runner, reply) if "failed" in reply else read_answer(reply)
         except ConnectionClosed as error:
             self._pool.retire(runner, now=True)
             return Stopped() if self._stopping else ExpectedFailure(_describe_loss(runner, error))
@@ -238,7 +228,7 @@ class DefinitionPasses:
             self._pool.retire(runner, now=True)
             raise
         else:
-            self._pool.give_back(runner, said)
+            self._pool.give_back(runner, reply)
             return result
         finally:
             with suppress(ClaimLost):
@@ -254,25 +244,25 @@ class DefinitionPasses:
         renewed = clock()
         runner.channel.send(message)
         while True:
-            said = runner.channel.receive(max(min(until, renewed + self._lease / 3) - clock(), 0.0))
-            if clock() >= until and (said is None or "ask" in said):
+            reply = runner.channel.receive(max(min(until, renewed + self._lease / 3) - clock(), 0.0))
+            if clock() >= until and (reply is None or "ask" in reply):
                 self._quota.record_missed_deadline(claim.ref)
                 self._pool.retire(runner)
                 raise ExpectedFailure(
                     f"no result after {runner.deadline:g} s{runner.whereabouts()}: the runner was stopped"
                 )
-            if said is None:
+            if reply is None:
                 self._store.write(partial(queue.renew, claim=claim, lease=self._lease))
                 renewed = clock()
-            elif isinstance(said.get("ask"), dict):
-                runner.channel.send(broker.answer(said["ask"]))
+            elif isinstance(reply.get("ask"), dict):
+                runner.channel.send(broker.answer(reply["ask"]))
             else:
-                return said
+                return reply
 
-    def _failure(self, runner: Runner, said: Document) -> Failure:
-        if said.get("trace"):
-            log.warning("definition raised", runner=runner.pid, trace=str(said["trace"]))
-        return Stopped() if self._stopping else ExpectedFailure(str(said["failed"]))
+    def _failure(self, runner: Runner, reply: Document) -> Failure:
+        if reply.get("trace"):
+            log.warning("definition raised", runner=runner.pid, trace=str(reply["trace"]))
+        return Stopped() if self._stopping else ExpectedFailure(str(reply["failed"]))
 
     def _watch_files(self, ref: Ref, answer: Answer) -> None:
         self.watched.pop(ref, None)
@@ -295,7 +285,7 @@ def _next_due(notes: Sequence[object]) -> float | None:
 
 
 def _find_unfinished(tx: Tx, resource: Resource[Any, Any]) -> Unfinished:
-    open_effects = [one.key for one in effects.list_open(tx, resource.uid)]
+    open_effects = [effect.key for effect in effects.list_open(tx, resource.uid)]
     return Unfinished(open_effects, workflow_runs.active_keys(tx, resource.uid))
 
 
@@ -316,7 +306,7 @@ def reconcile_message(resource: Resource[Any, Any], unfinished: Unfinished) -> D
         "metadata": metadata,
         "spec": resource.document,
         "status": resource.status.own,
-        "conditions": [one.model_dump(mode="json", by_alias=True) for one in resource.status.conditions],
+        "conditions": [condition.model_dump(mode="json", by_alias=True) for condition in resource.status.conditions],
     }
     return {"do": "reconcile", "resource": document, "open": unfinished.effects, "runs": unfinished.runs}
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 import pytest
 
 from rmctl import Result, Spec, condition_true, resource_manager
-from rmctl.controllers.definitions.server.fairness import AT_ONCE_IN_A_ROW, LONG_SECONDS, RunnerQuota
+from rmctl.controllers.definitions.server.fairness import LONG_SECONDS, MAX_IMMEDIATE_REQUEUES, RunnerQuota
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref
 from rmctl.store import queue
@@ -36,8 +35,7 @@ class Line:
             self.store.write(lambda tx, number=number: queue.enqueue(tx, Ref(kind, f"{kind}-{number}", "default")))
 
     def take(self, limit: int = WORKERS) -> list[str]:
-        claim = partial(queue.claim, token=self.clock.token, backoff=lambda _: 1.0, lane=queue.DEFINED)
-        taken = self.store.write(lambda tx: self.turns.take(tx, limit, self.ready, claim))
+        taken = self.store.write(lambda tx: self.turns.claim(tx, limit, self.ready, queue.Lease(self.clock.token)))
         self.ready += taken
         return [one.ref.kind for one in taken]
 
@@ -133,7 +131,7 @@ def test_a_key_that_never_settles_is_paced_and_says_so_once() -> None:
     made: list[str] = []
     with Trial(spinning(made, settles_after=10_000)) as trial:
         trial.apply("s", {})
-        assert trial.run() == AT_ONCE_IN_A_ROW + 1
+        assert trial.run() == MAX_IMMEDIATE_REQUEUES + 1
         assert trial.run_for(600) < 30
         told = [one for one in trial.events("s") if one.startswith("ReconcileSpinning: ")]
         assert len(told) == 1
@@ -142,12 +140,12 @@ def test_a_key_that_never_settles_is_paced_and_says_so_once() -> None:
 
 def test_a_key_that_settles_in_the_end_is_not_paced_the_next_time() -> None:
     made: list[str] = []
-    with Trial(spinning(made, settles_after=AT_ONCE_IN_A_ROW - 1)) as trial:
+    with Trial(spinning(made, settles_after=MAX_IMMEDIATE_REQUEUES - 1)) as trial:
         trial.apply("s", {})
-        assert trial.run() == AT_ONCE_IN_A_ROW
+        assert trial.run() == MAX_IMMEDIATE_REQUEUES
         made.clear()
         trial.wake("s")
-        assert trial.run() == AT_ONCE_IN_A_ROW
+        assert trial.run() == MAX_IMMEDIATE_REQUEUES
         assert not [one for one in trial.events("s") if "Spinning" in one]
 
 
@@ -167,5 +165,5 @@ def test_an_effect_whose_key_changes_with_every_pass_is_found_out() -> None:
     with Trial(reconcile) as trial:
         trial.apply("s", {})
         trial.run_for(600)
-        assert len(deeds) < AT_ONCE_IN_A_ROW + 30
+        assert len(deeds) < MAX_IMMEDIATE_REQUEUES + 30
         assert [one for one in trial.events("s") if "the keys of its effects stay the same" in one]

@@ -23,7 +23,7 @@ from rmctl.store.queue import Claim
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
-from tests.support.queue_keys import commit_decision
+from tests.support.queue_keys import commit_decision, lease_due
 
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
 
@@ -36,7 +36,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def claimed(store: Store) -> Claim:
-    (claim,) = store.write(lambda tx: queue.claim(tx, limit=1, token=lambda: "token", backoff=lambda _: 1.0))
+    (claim,) = store.write(lambda tx: lease_due(tx, limit=1))
     return claim
 
 

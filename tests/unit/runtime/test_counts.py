@@ -73,10 +73,10 @@ def test_ten_keys_are_reconciled_in_two_commits(cycle: Cycle) -> None:
 
 
 def test_a_key_costs_few_statements(cycle: Cycle) -> None:
-    """Of the writer: four updates and one deletion. Its eight new rows share inserts, and it needs no savepoint."""
+    """Of the writer: four updates, and one deletion per reconcile. New rows share inserts, and it needs no savepoint."""
     statements: list[str] = []
     cycle.store.writer._connection.driver.set_trace_callback(statements.append)
     cycle.run()
     cycle.store.writer._connection.driver.set_trace_callback(None)
     kinds = Counter(statement.split()[0] for statement in statements)
-    assert kinds == {"INSERT": 31, "UPDATE": 40, "DELETE": 10, "SELECT": 16, "BEGIN": 2, "COMMIT": 2}
+    assert kinds == {"INSERT": 27, "UPDATE": 40, "DELETE": 20, "SELECT": 16, "BEGIN": 2, "COMMIT": 2}

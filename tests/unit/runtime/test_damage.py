@@ -106,15 +106,15 @@ def test_a_failure_that_cannot_be_stored_holds_up_no_other_key(house: Any, monke
 def test_passes_go_on_after_a_transaction_in_which_none_could_run(house: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The queue cannot be read, say, since too many files are open."""
     faults = iter([sqlite3.OperationalError("unable to open database file")])
-    take = queue.take
+    claim = queue.claim
 
-    def once_broken(tx, ref, **how):
+    def once_broken(*arguments):
         for fault in faults:
             raise fault
-        return take(tx, ref, **how)
+        return claim(*arguments)
 
-    monkeypatch.setattr(queue, "take", once_broken)
-    monkeypatch.setattr("rmctl.controllers.runtime.passes.REST_SECONDS", 0.01)
+    monkeypatch.setattr(queue, "claim", once_broken)
+    monkeypatch.setattr("rmctl.controllers.runtime.passes.WRITE_ERROR_BACKOFF_SECONDS", 0.01)
     house.store.write(lambda tx: resources.create(tx, POOL, a_pool()))
     house.store.write(lambda tx: resources.create(tx, GOOD, a_pool()))
     house.passes.start()

@@ -12,14 +12,14 @@ from rmctl.api.http.problems import translate
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
-from rmctl.controllers.runtime.passes import BULK_EVERY, GATHER_SECONDS, IN_A_ROW, Passes
+from rmctl.controllers.runtime.passes import BULK_EVERY, CLAIM_BATCH_SIZE, GATHER_SECONDS, Passes
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.errors import NotFound
 from rmctl.store.store import Store
 
-BUNDLES = 6 * IN_A_ROW
-TOGETHER = 2 * IN_A_ROW
+BUNDLES = 6 * CLAIM_BATCH_SIZE
+TOGETHER = 2 * CLAIM_BATCH_SIZE
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def jobs(store):
 def test_the_first_jobs_run_before_further_bundles_begin(server):
     server.report()
     server.store_answers()
-    assert jobs(server.store) == {f"b{number}": "running" for number in range(IN_A_ROW)}
+    assert jobs(server.store) == {f"b{number}": "running" for number in range(CLAIM_BATCH_SIZE)}
 
 
 def test_a_single_bundle_does_not_wait_for_it(server):
@@ -72,7 +72,7 @@ def test_it_goes_on_while_other_keys_are_due_all_the_time(server):
     server.store.write(lambda tx: [queue.enqueue(tx, Ref("pool", f"p{number}")) for number in range(2 * BULK_EVERY)])
     for _ in range(BULK_EVERY // TOGETHER + 1):
         server.wait(GATHER_SECONDS)
-    assert len(jobs(server.store)) == 2 * IN_A_ROW
+    assert len(jobs(server.store)) == 2 * CLAIM_BATCH_SIZE
 
 
 def test_the_next_server_finishes_it(server, tmp_path):

@@ -12,11 +12,12 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.reservation import ReservationStatus
 from rmctl.resources.names import Ref
-from rmctl.store import queue, resources
+from rmctl.store import resources
 from rmctl.store.pauses import PAUSED
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import lease_due, take_due
 
 SPEC = {"pool": "local", "devices": [{"class": "gpu", "count": 1}]}
 
@@ -55,10 +56,7 @@ def test_those_that_wait_stand_in_the_order_in_which_they_came(store: Store) -> 
 @pytest.mark.req("P16")
 def test_a_reservation_that_is_claimed_elsewhere_is_passed_over_and_not_waited_for(store: Store) -> None:
     def write(tx) -> list[str]:
-        claimed = queue.claim(tx, limit=3, token=iter("123").__next__, backoff=lambda _errors: 1.0)
-        due = queue.due_keys(tx, 10)
-        taken = [queue.take(tx, key, token=lambda: "t", backoff=lambda _errors: 1.0) for key in due]
-        return [claim.ref.name for claim in (*claimed, None, *taken) if claim is not None]
+        return [claim.ref.name for claim in (*lease_due(tx, limit=3), *take_due(tx))]
 
     names = store.write(write)
     assert sorted(names) == ["a", "b", "c", "local"]

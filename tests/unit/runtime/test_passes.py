@@ -19,7 +19,7 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.effects import EffectWorkers
-from rmctl.controllers.runtime.outcomes import Outcomes, Steps
+from rmctl.controllers.runtime.outcomes import Outcomes, Stopped
 from rmctl.controllers.runtime.passes import Passes
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.conditions import condition
@@ -34,7 +34,7 @@ from rmctl.store.errors import ClaimLost, Conflict
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import Clocked, Standing
-from tests.support.queue_keys import reconcile_next
+from tests.support.queue_keys import lease_due, reconcile_next, take_due
 
 READY = PoolStatus(conditions=(condition("Ready", True, "HasCapacity"),))
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="n")
@@ -106,7 +106,7 @@ def world(tmp_path: Path):
 
 def claim(world):
     """With a lease, as the keys of custom kinds are claimed."""
-    return world.store.write(lambda tx: queue.claim(tx, limit=1, token=world.clock.token, backoff=lambda n: 2.0**n))
+    return world.store.write(lambda tx: lease_due(tx, limit=1))
 
 
 def run(world) -> None:
@@ -224,7 +224,8 @@ def test_a_decision_about_an_older_spec_is_refused(world) -> None:
     with pytest.raises(Conflict, match="changed since you read it"):
         world.store.write(partial(commit, claim=held, resource=read, decision=decision))
     assert (pool(world).generation, pool(world).status.observed_generation, effect(world)) == (2, 0, None)
-    world.store.write(partial(world.passes._run, claim=held))
+    world.store.write(partial(queue.rerun, claim=held, delay=0.0))
+    run(world)
     assert pool(world).status.observed_generation == 2
 
 
@@ -268,18 +269,32 @@ def test_a_pass_whose_claim_ran_out_writes_nothing(world) -> None:
 def test_a_failure_after_the_claim_ran_out_is_not_the_late_pass_to_write(world) -> None:
     """Neither the error nor the retry; both are the next claimer's."""
 
-    def fail() -> Steps:
+    def fail(_fields) -> str:
         world.clock.time += 120.0
         raise RuntimeError("broken, and late")
-        yield
 
     (held,) = claim(world)
     before = row(world)
-    outcomes = Outcomes(world.store, world.clock, RetryingWriter(world.store, world.clock))
-    late = outcomes.run_logged(held, fail(), {})
-    outcomes.carry_out([(late, next(late))])
+    Outcomes(world.clock, RetryingWriter(world.store, world.clock)).run(held, fail)
     assert (row(world), told(world)) == (before, [])
-    assert (claim(world), row(world).errors) == ((), 1)
+    assert (claim(world), row(world).errors) == ([], 1)
+
+
+@pytest.mark.req("T23")
+@pytest.mark.parametrize("leased", [False, True])
+@pytest.mark.parametrize(
+    ("error", "errors", "reported"), [(RuntimeError("broken"), 1, ["ReconcileFailed"]), (Stopped(), 0, [])]
+)
+def test_an_error_ends_the_claim_in_the_same_way_with_and_without_a_lease(world, leased, error, errors, reported):
+    def reconcile(_fields) -> str:
+        raise error
+
+    outcomes = Outcomes(world.clock, RetryingWriter(world.store, world.clock))
+    if leased:
+        outcomes.run(claim(world)[0], reconcile)
+    else:
+        world.store.write(lambda tx: outcomes.run(take_due(tx)[0], reconcile, tx))
+    assert (row(world).errors, row(world).expires_at, told(world)) == (errors, None, reported)
 
 
 @pytest.mark.req("T8", "T23")

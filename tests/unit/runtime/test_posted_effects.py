@@ -11,7 +11,7 @@ import pytest
 from rmctl.controllers.fleet.domain import FleetDomain
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.registry import WATCHES
-from rmctl.controllers.runtime.effects import LONGEST_SECONDS, EffectWorkers
+from rmctl.controllers.runtime.effects import MAX_RESPONSE_SECONDS, EffectWorkers
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Absent, Answer, Applied, Effect, EffectRecord, Unknown
 from rmctl.store import effects, resources
@@ -110,6 +110,6 @@ def test_an_order_is_given_up_if_its_target_answers_none_for_a_while(post: Post)
 
 def test_an_order_is_given_up_in_the_end_though_others_are_answered(post: Post) -> None:
     for number in range(5):
-        post.clock.time += LONGEST_SECONDS / 5
+        post.clock.time += MAX_RESPONSE_SECONDS / 5
         post.answer(number)
     assert post.states() == {"applied": 5, "indeterminate": ORDERS - 5}

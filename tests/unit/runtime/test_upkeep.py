@@ -201,7 +201,10 @@ def test_a_clock_that_was_set_back_puts_nothing_off(kept: Kept) -> None:
 
 def test_a_claim_of_a_dead_server_runs_out_though_its_clock_was_ahead(kept: Kept) -> None:
     """The next server, by a clock that was set right, neither waits for its instants nor for its leases."""
-    take = partial(queue.claim, limit=9, token=kept.clock.token, backoff=lambda _errors: 1.0)
+
+    def take(tx) -> list[queue.Claim]:
+        return list(queue.claim(tx, queue.MAIN, 9, lambda _errors: 1.0, lease=queue.Lease(kept.clock.token)))
+
     kept.store.write(take)
     kept.clock.time -= 900.0
     manager = Manager(kept.store, kept.clock, {}, [])

@@ -18,6 +18,6 @@ def test_a_pool_whose_last_slot_was_taken_meanwhile_claims_nothing_and_tries_aga
     environment = Threads()
     store = Store.in_memory(environment, WATCHES)
     source: ClaimSource[str] = ClaimSource(take, lambda _tx: None, lambda _notes: None)
-    pool = WorkerPool(store, environment, "test", source, lambda: None, workers=1, most=0)
+    pool = WorkerPool(store, environment, "test", source, lambda: None, workers=1, max_claims=0)
     assert store.write(pool.run) == ((), True, None)
     store.close()

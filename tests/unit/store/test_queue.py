@@ -1,4 +1,4 @@
-"""Leased claims on the work queue, which custom kinds use: they are exclusive, and lose no wake."""
+"""Claims on the work queue are exclusive and lose no enqueue, with a lease and without one."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from rmctl.store import queue
 from rmctl.store.db.tables import queue as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import ClaimLost
-from rmctl.store.queue import Claim
+from rmctl.store.queue import Claim, Lease
 from rmctl.store.store import Store
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import backoff
 
 KEY = Ref("deploy", "site", "default")
 
@@ -24,8 +25,7 @@ def enqueue(store: Store, ref: Ref = KEY, at: float | None = None) -> None:
 
 
 def claim(store: Store, clock: Clocked, *, lease: float = 120.0, limit: int = 1) -> list[Claim]:
-    options = {"limit": limit, "lease": lease, "lane": queue.DEFINED}
-    return list(store.write(lambda tx: queue.claim(tx, token=clock.token, backoff=lambda n: 2.0**n, **options)))
+    return store.write(lambda tx: list(queue.claim(tx, queue.DEFINED, limit, backoff, lease=Lease(clock.token, lease))))
 
 
 def row(store: Store):
@@ -154,6 +154,7 @@ def test_renewing_extends_the_lease_from_now(store: Store, clock: Clocked) -> No
     ],
 )
 @pytest.mark.parametrize("woken", [False, True])
+@pytest.mark.parametrize("leased", [False, True])
 def test_a_wake_during_a_pass_is_never_lost(
     store: Store,
     clock: Clocked,
@@ -162,16 +163,21 @@ def test_a_wake_during_a_pass_is_never_lost(
     delay_if_woken: float,
     errors: int,
     woken: bool,
+    leased: bool,
 ) -> None:
     """Without a wake the key is due after the delay of the pass, or removed if that is None."""
     enqueue(store)
-    (held,) = claim(store, clock)
+    claims = claim(store, clock) if leased else None
     clock.time += 1.0
-    if woken:
-        enqueue(store)
-        delay = delay_if_woken
-    store.write(lambda tx: finish(tx, held))
-    stored = row(store)
+
+    def reconcile(tx: Tx) -> None:
+        (held,) = claims or queue.claim(tx, queue.DEFINED, 1, backoff)
+        if woken:
+            queue.enqueue(tx, KEY)
+        finish(tx, held)
+
+    store.write(reconcile)
+    stored, delay = row(store), delay_if_woken if woken else delay
     if delay is None:
         assert stored is None
     else:
@@ -241,7 +247,7 @@ def test_an_event_pulls_a_backoff_forward_but_not_under_a_second(store: Store, c
 @pytest.mark.req("CQ3")
 def test_a_lease_under_300_ms_is_refused(store: Store, clock: Clocked) -> None:
     for lease, limit in ((0.0, 1), (0.29, 1), (120.0, 0)):
-        with pytest.raises(ValueError, match="lease"):
+        with pytest.raises(ValueError, match="the minimum is"):
             claim(store, clock, lease=lease, limit=limit)
 
 
@@ -259,3 +265,39 @@ def test_a_key_woken_before_its_lease_expired_skips_the_backoff(store: Store, cl
     clock.time = held.expires_at
     claim(store, clock)
     assert (row(store).errors, row(store).available_at) == (1, clock.time + queue.FAILING_SECONDS)
+
+
+@pytest.mark.req("T21")
+def test_a_rolled_back_end_of_a_claim_leaves_the_claim_valid(store: Store) -> None:
+    def fail_and_raise(tx: Tx, held: Claim) -> None:
+        queue.fail(tx, held, 5.0)
+        raise RuntimeError
+
+    def reconcile(tx: Tx) -> None:
+        queue.enqueue(tx, KEY)
+        (held,) = queue.claim(tx, queue.DEFINED, 1, backoff)
+        with pytest.raises(RuntimeError):
+            tx.attempt(lambda part: fail_and_raise(part, held))
+        queue.enqueue(tx, KEY)
+        queue.settle(tx, held)
+
+    store.write(reconcile)
+    assert (row(store).available_at, row(store).errors) == (1000.0, 0)
+
+
+def test_a_claim_sees_what_earlier_reconciles_of_its_batch_did_to_its_key(store: Store) -> None:
+    first, enqueued, removed = (Ref("deploy", name, "default") for name in ("first", "enqueued", "removed"))
+
+    def reconcile(tx: Tx) -> list[Ref]:
+        reconciled = []
+        for ref in (first, enqueued, removed):
+            queue.enqueue(tx, ref)
+        for held in queue.claim(tx, queue.DEFINED, 3, backoff):
+            if held.ref == first:
+                queue.enqueue(tx, enqueued)
+                queue.remove(tx, removed)
+            queue.settle(tx, held)
+            reconciled.append(held.ref)
+        return reconciled
+
+    assert (store.write(reconcile), row(store)) == ([first, enqueued], None)

@@ -73,11 +73,22 @@ def test_a_key_that_has_waited_longer_than_a_head_start_comes_first(store: Store
     assert take(store, limit=3) == ["old", "i", "new"]
 
 
+@pytest.mark.req("T27")
+@pytest.mark.parametrize("limit", [1, 10])
+def test_keys_of_one_transaction_are_served_in_the_order_of_enqueueing(store: Store, limit: int) -> None:
+    """A key that was waiting for a retry gets a new place. One that is already ready keeps its place."""
+    store.write(lambda tx: [queue.enqueue(tx, Ref("job", name), tx.now + 30) for name in "abc"])
+    store.write(lambda tx: [queue.enqueue(tx, Ref("job", name)) for name in "cdabc"])
+    assert [name for _ in range(4) for name in take(store, limit)] == list("cdab")
+
+
 @pytest.mark.req("T26")
 @only_sqlite
 def test_due_keys_come_from_an_index_without_a_scan_or_a_sort(store: Store) -> None:
     with store.read() as tx:
-        due, next_due, urgent = (_explain(tx, statement) for statement in (queue._due, queue._next_due, queue._urgent))
+        due, next_due, urgent = (
+            _explain(tx, statement) for statement in (queue._ready, queue._next_due, queue._urgent)
+        )
     assert due == ["SEARCH queue USING INDEX ix_queue_lane_available_at (lane=? AND available_at<?)"]
     assert next_due == ["SEARCH queue USING INDEX ix_queue_lane_available_at (lane=?)"]
     assert urgent[0] == "SEARCH queue USING INDEX sqlite_autoindex_queue_1 (kind=?)"

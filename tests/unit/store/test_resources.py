@@ -19,6 +19,7 @@ from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict, Corrupt, NotFo
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import lease_due
 
 
 def create(store: Store, ref: Ref = POOL, **more: object):
@@ -96,7 +97,7 @@ def test_the_same_name_again_inherits_no_claim_no_failure_and_no_child(store: St
 
 
 def take(tx, clock: Clocked):
-    return queue.claim(tx, limit=9, token=clock.token, backoff=float)
+    return list(queue.claim(tx, queue.MAIN, 9, float, lease=queue.Lease(clock.token)))
 
 
 @pytest.mark.req("CR4")
@@ -155,7 +156,7 @@ def test_an_identical_status_is_not_written(store: Store) -> None:
 def test_claims_leases_and_events_do_not_move_the_version(store: Store, clock: Clocked) -> None:
     made = create(store)
     before = head(store)
-    claim = store.write(lambda tx: queue.claim(tx, limit=1, token=clock.token, backoff=float))[0]
+    claim = store.write(lambda tx: lease_due(tx, limit=1))[0]
     store.write(lambda tx: queue.renew(tx, claim))
     store.write(lambda tx: queue.settle(tx, claim))
     assert head(store) == before

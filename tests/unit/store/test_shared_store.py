@@ -32,6 +32,7 @@ from rmctl.store.store import notes_of
 from tests.support import postgres
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
+from tests.support.queue_keys import lease_due
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("postgres")
@@ -207,7 +208,7 @@ def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(
     hello(a, 1)
     order(a)
     (old,) = claim(a, clock)
-    (key,) = a.write(lambda tx: queue.claim(tx, limit=1, token=clock.token, backoff=float))
+    (key,) = a.write(lambda tx: lease_due(tx, limit=1))
     outlive(other, clock)
     sleeper.renew()
     EffectWorkers(a, FleetDomain(Fleet(a), clock), clock, Driver(), started_at=0, membership=sleeper).run(old)
