@@ -17,8 +17,7 @@ from rmctl.controllers.rollout import Member, Version, next_batch
 from rmctl.controllers.rollout_jobs import describe_halt, describe_wait, member_of, policy_of, rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
-from rmctl.controllers.service_jobs import document_on, expand_service, template_name
-from rmctl.controllers.service_nodes import is_there, selects
+from rmctl.controllers.service_jobs import document_on, expand_service, is_there, selects, template_name
 from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.placement import FleetView
@@ -51,7 +50,6 @@ JOBS_FINALIZER = "rmctl/jobs"
 VERSION_LABEL = "rmctl/version"
 """The label of a job with the version of its service that it has."""
 MOST_LISTED = 20
-WAITS = "waits for a place: "
 
 
 @dataclass(frozen=True)
@@ -209,10 +207,10 @@ def _problem(job: Job | None) -> str:
     ready = None if job is None else conditions.find(job.status.conditions, "Ready")
     if job is None or ready is None:
         return "starts"
-    words = ready.message.removeprefix(WAITS).rstrip(".")
-    for start in (f"is bound to {job.spec.node}, which ", f"runs on {job.spec.node}, which "):
-        words = words.removeprefix(start)
-    return words
+    about_node = job.blocker_for(ready.reason) if ready.reason in ("NoFit", "NodeSilent") else ""
+    unschedulable = conditions.find(job.status.conditions, "Unschedulable")
+    cause = unschedulable if ready.reason == "NoFit" and unschedulable and unschedulable.status == "True" else ready
+    return (about_node or cause.message).rstrip(".")
 
 
 def _with_conditions(

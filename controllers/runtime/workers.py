@@ -17,7 +17,7 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, TransactionLost
 from rmctl.store.store import Store
 
-log = structlog.get_logger("rmctl.crew")
+log = structlog.get_logger("rmctl.workers")
 C = TypeVar("C")
 POLL_SECONDS = 5.0
 """The dispatcher polls the store this often, even if no transaction reported that something is due."""

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
-from rmctl.api.http.pages.index import Line, Lines
-from rmctl.api.http.pages.parts.causes import MOST_CAUSES, Cause, causes, headline
-from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entry, events_of, read_documents, rooms
+from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
+from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entries, events_of, read_resources, rooms
 from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
 from rmctl.api.http.server_pause import RESUME, pause_notice
-from rmctl.api.http.summary import counted, fixed_tiers
+from rmctl.api.http.summary import counted
+from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.kind import Kind
 from rmctl.resources.records import progress
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
@@ -101,8 +101,8 @@ def overview(tx: Tx, lines: Lines) -> Overview:
         lead,
         pause,
         step if lines.limited_to is None else permitted_step(step),
-        found[:MOST_CAUSES],
-        max(0, len(found) - MOST_CAUSES),
+        found[:MAX_CAUSES],
+        max(0, len(found) - MAX_CAUSES),
         figures if lines.limited_to is None else figures[:1],  # only the first is not about the fleet
         _pool_rooms(lines, pools, read_trends(tx, DAY_BY_HOURS)),
         _count_kinds(lines, map(stored_kind, lines.by_kind), tx.now),
@@ -123,7 +123,7 @@ def _what_happened(tx: Tx, projects: frozenset[str] | None) -> tuple[Event, ...]
 def _first_line(lines: Lines, found: Sequence[Cause]) -> tuple[str, str, str]:
     """The sentence, what else there is to say, and the command to try next."""
     if lines.corrupt:
-        names = ", ".join(map(str, lines.corrupt[:NAMED]))
+        names = ", ".join(map(str, list(lines.corrupt.values())[:NAMED]))
         return f"{counted(len(lines.corrupt), 'row is', 'rows are')} not as written: {names}.", "", "rmctl doctor"
     if not len(lines):
         return "There are no resources yet.", "", "rmctl apply -f FILE"
@@ -214,15 +214,13 @@ def resources(tx: Tx, lines: Lines, project: str, *, problems: bool, everything:
         listed += sorted(chosen, key=lambda line: line.stored_name)
     if problems:
         listed = [line for line in listed if progress.is_problem(line.kind, line.ready, line.reason)]
-    found = read_documents(tx, listed[:MOST_LINES])
-    tiers = fixed_tiers(document for line, document in found if line.kind == "pool")
-    nodes = [document for line, document in found if line.kind == "node"][:MOST_NODES]
+    stored = [resource for _, resource in read_resources(tx, listed[:MOST_LINES])]
     return Resources(
         project,
         lines.projects,
-        tuple(entry(document, tx.now, tiers) for _, document in found),
+        entries(tx, stored),
         max(0, len(listed) - MOST_LINES),
-        tuple(filter(None, rooms(tx, nodes))),
+        rooms(tx, stored)[:MOST_NODES],
     )
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
+from rmctl.controllers.disruption import Request, Urgency, Wait, explain, move_request
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job import awaited_devices, ends, instances, launches, move_group, move_steps, permits
+from rmctl.controllers.kinds.job import ends, group, instances, launches, move_steps, permits
 from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.instances import ENDED, NotStarted, Running
-from rmctl.controllers.kinds.job.placement import claim_for, gpu_index, placement_event, reservation_of
-from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_event, placement_request, reservation_of
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.placement import FleetView, plan
@@ -24,6 +23,7 @@ from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.store.resource_rows import changed
 
 LEAVES = "the job moves away from it"
 """Why the placer leaves out the node of a moving job."""
@@ -82,7 +82,7 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
         return move_steps.with_fields(builder, reason="waits until it has started")
     builder = move_steps.with_fields(builder, source=builder.wanted, source_node=state.row.node)
     answer = permits.ask(builder, request_of(builder))
-    if isinstance(answer, Wait) and _may_last(answer):
+    if isinstance(answer, Wait) and may_last(answer):
         return _wait_without_target(builder, answer)
     if move.phase == "pending":
         builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
@@ -94,24 +94,23 @@ def find_place(builder: DecisionBuilder) -> DecisionBuilder:
     return move_steps.with_fields(builder, reason=f"waits for a place: {target}")
 
 
-def _may_last(answer: Wait) -> bool:
+def may_last(answer: Wait) -> bool:
     """Whether the move should hold no target meanwhile: the job that it is waiting for may need that capacity."""
     return answer.reason != "Busy" or answer.job.status.phase == "pending"
 
 
 def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuilder:
-    move, migration, reason = (
-        move_steps.current_move(builder),
-        move_steps.migration_of(builder),
-        explain(answer, "move"),
-    )
+    move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
+    reason = explain(answer, "update" if move.is_replacement else "move")
+    if move.is_replacement:  # the update begins another one when it may
+        return move_steps.end(builder, "aborted", reason)
     if answer.reason == "RunningToCompletion" and answer.job.uid == builder.job.uid:
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_steps.end(builder, "aborted", reason)
         builder = move_steps.end(builder, "aborted", "it was running to completion, and is evicted instead")
         evicted = permits.override(builder, "eviction")
         evicted = ends.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
-        return evicted.with_status(excluded_node=move.source_node, excluded_reason=LEAVES)
+        return evicted.with_status(excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=LEAVES)
     coming = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == answer.job.ref)
     if answer.reason == "LastReady" and not coming and move_steps.has_waited_for_place(builder):
         return move_steps.end(builder, "aborted", reason)
@@ -126,7 +125,7 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
         return missing_pool(job.spec.pool, "bundle")
     if builder.facts.conflicts:
         return "other jobs took the capacity while this one was planned"
-    if stays := move_group.why_it_stays(builder, move.source_node):
+    if stays := group.why_it_stays(builder, move.source_node):
         return stays
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     with view.fleet.without(_claims_left_behind(builder)) as fleet:
@@ -156,10 +155,10 @@ def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
     """Co-located jobs are planned as if all of them had left the source, and any target that has failed."""
     job, view = builder.job, builder.view
-    group = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in move_group.peers(builder))}
+    owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in group.mates(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
     nodes = map(view.fleet.node, (move_steps.current_move(builder).source_node, *sorted(names)))
-    left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in group]
+    left = [name for node in nodes if node is not None for name, claim in node.claims.items() if claim.owner in owners]
     return list(
         dict.fromkeys((*left, *(claim.allocation_id for claim in builder.claims if isinstance(claim, Release))))
     )
@@ -198,16 +197,18 @@ def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
     state = builder.states.get(move.target or "")
     if claim is not None:
         problem = _launch_problem(builder, claim.node)
-        if problem or awaited_devices.have_been_reported(builder, claim):
+        if problem or launches.has_reported_devices(builder, claim):
             return move_steps.start_over(builder).adding(
                 claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
                 events=(Event("JobUpdated", f"does not move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
-    if move.is_replacement or move_group.have_left(builder, move):
+    if not move.is_replacement and group.have_left(builder, move):
         return builder
     answer = permits.ask(builder, request_of(builder))
-    unusable = is_drained(builder, move.target_node or "") or (isinstance(answer, Wait) and _may_last(answer))
-    return move_steps.start_over(builder) if unusable else builder
+    if isinstance(answer, Wait) and may_last(answer):
+        return move_steps.start_over(builder)
+    is_target_drained = not move.is_replacement and is_drained(builder, move.target_node or "")
+    return move_steps.start_over(builder) if is_target_drained else builder
 
 
 def _launch_problem(builder: DecisionBuilder, name: str) -> str:
@@ -243,20 +244,18 @@ def request_of(builder: DecisionBuilder) -> Request:
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy == "overlap")
-    if move_group.have_left(builder, move):
+    if group.have_left(builder, move):
         return Request("move", Urgency.OVERRIDE)
     forced = move.source_node in builder.view.urgent or (migration is not None and migration.spec.force)
-    mates = co_located(builder.job, builder.view.sibling_jobs)
-    strategies = {move.strategy}
-    strategies |= {mate.status.move.strategy if mate.status.move else mate.spec.migration_strategy for mate in mates}
-    return Request("move", Urgency.FORCED if forced else Urgency.NORMAL, overlap="stopThenStart" not in strategies)
+    job = changed(builder.job, status=builder.status)
+    return move_request(job, builder.view.sibling_jobs, Urgency.FORCED if forced else Urgency.NORMAL)
 
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:
     """Co-located jobs share one slot."""
     job, spec = builder.job, builder.job.spec
-    mates = {mate.ref for mate in move_group.peers(builder)}
+    mates = {mate.ref for mate in group.mates(builder)}
     grouped = any(slot.taken and slot.job in mates for slot in builder.view.slots)
     exempt = grouped or move_steps.current_move(builder).source_node in builder.view.urgent
-    exempt = exempt or move_group.have_left(builder, move_steps.current_move(builder))
+    exempt = exempt or group.have_left(builder, move_steps.current_move(builder))
     return MoveSlot(job.uid, job.ref, spec.bundle, spec.role, spec.pool, exempt)

@@ -6,24 +6,30 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.controllers import current_catalogs, placement_requests
+from rmctl.controllers import current_catalogs
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.instance_description import GPU
 from rmctl.controllers.kinds.job import group, instances, launches, messages, running
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.ends import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.messages import display_name
-from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS, known_refusals
-from rmctl.controllers.kinds.job.resting import refused_by_node, rest
+from rmctl.controllers.kinds.job.placer import (
+    RECORDED_FIELDS,
+    claim_for,
+    gpu_index,
+    placement_event,
+    placement_request,
+    reservation_of,
+)
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, SPACING_SECONDS, known_refusals
+from rmctl.controllers.kinds.job.resting import rest
 from rmctl.controllers.kinds.job.stopping import blocking_instances, wait_for_stop
-from rmctl.controllers.kinds.job.view import placement_request
+from rmctl.controllers.kinds.job.view import Sibling
 from rmctl.controllers.launch_limits import hourly_limit
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.placement import (
     CONTAINER,
     FleetView,
-    Placed,
     PoolPolicy,
     Provision,
     Request,
@@ -34,9 +40,9 @@ from rmctl.placement import (
 )
 from rmctl.placement.explain.explanation import after_lost_races, drawn, no_machines, own_ports, own_reservations
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
+from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.devices import Booking
-from rmctl.resources.kinds.job import Job, JobStatus, TakenFrom
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -66,6 +72,8 @@ class _Failure(NamedTuple):
     problem: str
     stuck: bool = False
     """Neither time nor other jobs will help."""
+    rejection: str = ""
+    """Why the node that the job is pinned to does not take it."""
 
 
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
@@ -91,7 +99,10 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_for_primary(builder)
     if builder.status.data_node is not None and builder.status.data_node not in builder.view.nodes:
         return _wait_for_data(builder)
-    return _place(builder, pool)
+    placed = _place(builder, pool)
+    if placed.reserved and (primaries := _primaries_to_retry(builder)):
+        return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(wake=primaries))
+    return placed
 
 
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
@@ -116,7 +127,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
     waiting = builder.with_status(
         **{
             name: getattr(pending, name)
-            for name in ("phase", "conditions", "plans", "planned_at", "waiting_since", "node")
+            for name in ("phase", "conditions", "blocker", "plans", "planned_at", "waiting_since", "node")
         },
         instance_id=claim.instance,
         observed_generation=pending.observed_generation,
@@ -158,12 +169,29 @@ def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
     """Whether this is the first plan of a backup that must keep away from a primary without a plan."""
+    return not builder.status.plans and any(primary.untried for primary in _primaries_to_avoid(builder))
+
+
+def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
+    """The capacity that a backup has found may be new to its pending primaries, so it yields to them once.
+
+    A primary does not avoid its backup, and would otherwise be scheduled next to it.
+    """
+    primaries = _primaries_to_avoid(builder)
+    ready = conditions.find(builder.status.conditions, "Ready") if primaries else None
+    if ready is not None and ready.reason == "Starting" and builder.status.planned_at is not None:
+        return ()
+    return tuple(job.ref for job in primaries if job.waits and job.planned_at not in (None, builder.now))
+
+
+def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
+    """Only for a backup that has never run."""
     spec = builder.job.spec
-    if spec.role != "backup" or builder.status.ever_ran or builder.status.plans:
-        return False
+    if spec.role != "backup" or builder.status.ever_ran:
+        return []
     if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
-        return False
-    return any(other.untried for other in builder.view.siblings if other.mate.spec.role == "primary")
+        return []
+    return [sibling for sibling in builder.view.siblings if sibling.mate.spec.role == "primary"]
 
 
 def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
@@ -202,12 +230,14 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
             failure = _Failure(answer.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
         else:
             more = own_ports(request, fleet) + own_reservations(request, fleet, policy)
-            problem = _why_bound(request, fleet, policy) or _lacks_engines(builder, fleet, policy)
+            rejection = _pin_rejection(request, fleet, policy)
+            problem = _why_bound(request, rejection) or _lacks_engines(builder, fleet, policy)
             failure = _Failure(
                 answer.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
                 problem or f"{payload['sentence']}{more}{no_machines(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
+                rejection,
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
 
@@ -236,15 +266,18 @@ def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(data_node=None).adding(events=(event,))
 
 
-def _why_bound(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Why the only node on which a job may run does not take it; empty if others are allowed."""
+def _pin_rejection(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
+    """Empty unless the job is pinned to a node that exists."""
+    if request.pin is None or fleet.node(request.pin) is None:
+        return ""
+    rejections = plan(request, fleet, policy).rejections
+    return next((rejection.text for rejection in rejections if rejection.node == request.pin), "has no place for it")
+
+
+def _why_bound(request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
-    if fleet.node(request.pin) is None:
-        return f"is bound to {request.pin}, and there is no such node"
-    found = plan(request, fleet, policy).rejections
-    text = next((one.text for one in found if one.node == request.pin), "has no place for it")
-    return f"is bound to {request.pin}, which {text}"
+    return f"is bound to {request.pin}, " + (f"which {rejection}" if rejection else "and there is no such node")
 
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:
@@ -283,6 +316,7 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
 def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
     """Everything that `controllers/planning/replay.py` needs, beside the logs, to make this decision again."""
     settings = builder.view.scheduling.to_document()
+    recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS)
     return {
         "seed": builder.facts.seed,
         "now": builder.now,
@@ -292,16 +326,8 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         **({"soldOut": [one.__dict__ for one in builder.view.supply.sold_out]} if builder.view.supply.sold_out else {}),
         **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
         **current_catalogs.replay_inputs(builder.view.supply.catalogs),
-        "status": _remembered(builder.status),
+        "status": {name: value for name, value in recorded.items() if value != []},
     }
-
-
-def _remembered(status: JobStatus) -> dict[str, object]:
-    """The fields of the status that a request to the placer depends on."""
-    known = status.model_dump(include={"excluded_node", "excluded_reason", "ever_ran"})
-    refusals = [refusal.model_dump(mode="json") for refusal in status.refusals]
-    launched = [launch.model_dump(mode="json") for launch in status.launches]
-    return {**known, **({"refusals": refusals} if refusals else {}), **({"launches": launched} if launched else {})}
 
 
 def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[str, object]) -> DecisionBuilder:
@@ -320,8 +346,6 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
         restarts=restarts,
         owes_restart=False,
         next_start_at=None,
-        excluded_node=None,
-        excluded_reason=None,
         waiting_since=None,
         planned_at=None,
         plans=0,
@@ -334,66 +358,23 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
         devices=() if awaited else tuple(atom.id for atom in answer.devices),
         reservation=reservation_of(answer),
         gpu_index=None if awaited else gpu_index(answer),
+        **NO_EXCLUSION,
     )
     claim = Reserve(claim_for(builder, answer, str(instance)), request.labels)
     placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_wake(builder))
     return running.order_start(placed, answer.node, [atom.id for atom in answer.devices], status, cite=event)
 
 
-def placement_event(answer: Placed, payload: Mapping[str, object]) -> Event:
-    nodes = payload["nodes"]
-    assert isinstance(nodes, int)
-    reservation = "" if answer.inside is None else f", in its reservation {answer.inside.name}"
-    among = ", a new machine" if payload["outcome"] == "provision" else f" of {counted(nodes, 'node')}"
-    message = f"{answer.node}{among}, tier {answer.tier}{reservation}"
-    return Event("PlacementDecision", message, payload=payload)
-
-
-def gpu_index(answer: Placed) -> int | None:
-    """The position of the first GPU among those of its node."""
-    return next((atom.position for atom in answer.devices if atom.kind == GPU), None)
-
-
-def reservation_of(answer: Placed) -> TakenFrom | None:
-    inside = answer.inside
-    return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
-
-
-def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Allocation:
-    job, spec, inside = builder.job, builder.job.spec, answer.inside
-    amounts = placement_requests.amounts_of(spec)
-    return Allocation(
-        id=instance,
-        uid=job.uid,
-        owner=job.ref,
-        instance=instance,
-        pool=spec.pool,
-        node=answer.node,
-        capacity_milli=amounts.capacity_milli,
-        cores=amounts.cores,
-        memory_mib=amounts.memory_mib,
-        ports=spec.requirements.host_ports,
-        exclusive=placement_requests.exclusive(spec, [sibling.mate for sibling in builder.view.siblings]),
-        devices=tuple(Booking(atom.id, atom.units) for atom in answer.devices),
-        starts_at=builder.now if answer.devices or inside else None,
-        ends_at=None if inside is None else inside.end,
-        inside=None if inside is None else inside.reservation,
-        tenant=None if inside is None else inside.tenant,
-        service=spec.node_service,
-    )
-
-
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:
     """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one."""
-    code, reason, problem, stuck = failure
-    avoided_once = refused_by_node(builder) and builder.status.excluded_node is not None
+    code, reason, problem, stuck, rejection = failure
+    avoided_once = builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
     recorded = builder.status.planned_at == builder.now
     waiting = _pending(builder).with_status(
         plans=builder.status.plans + (not recorded),
         planned_at=builder.now,
         next_start_at=None,
-        excluded_node=None if avoided_once else builder.status.excluded_node,
-        excluded_reason=None if avoided_once else builder.status.excluded_reason,
+        **(NO_EXCLUSION if avoided_once else {}),
     )
     event = None
     if not recorded:
@@ -402,6 +383,10 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     refusals = known_refusals(builder.status, builder.now)
     lacking = messages.missing_program(builder.job, refusals) if stuck else ""
     cause = messages.cause_of(refusals)
+    if stuck:
+        waiting = waiting.blocked_by(cause, messages.describe_refusals(refusals))
+    elif rejection:
+        waiting = waiting.blocked_by("NoFit", rejection)
     return waiting.report(
         condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
@@ -435,7 +420,7 @@ def _jobs_to_wake(builder: DecisionBuilder, *, only_untried: bool = False) -> tu
     for other in builder.view.siblings:
         theirs = other.mate.spec
         grouped = theirs.role == spec.role and theirs.job_name in spec.co_locate_with
-        backup = spec.role == "primary" and theirs.role == "backup" and other.untried
+        backup = spec.role == "primary" and theirs.role == "backup"
         if other.waits and (grouped or backup) and (other.untried or not only_untried):
             refs.append(other.ref)
     return tuple(refs)

@@ -134,16 +134,12 @@ def transaction(tx, seed, runs):
 
 
 def content(store):
-    """Without the count of wakes: a key that is woken in memory gets its row once.
-
-    Also without the server that claimed an effect, since only a shared store has server ids.
-    """
+    """Without the columns that depend on the connection: the order of its enqueues, and the id of its server."""
+    ignored = {tables.queue.c.sequence, tables.effects.c.server}
     with store.read() as tx:
         return {
             table.name: sorted(
-                tx.execute(
-                    select(*(one for one in table.c if one.name != "wakes" and one is not tables.effects.c.server))
-                ).all(),
+                tx.execute(select(*(column for column in table.c if column not in ignored))).all(),
                 key=str,
             )
             for table in tables.metadata.sorted_tables

@@ -1,0 +1,97 @@
+"""The past of a running job: the steps that led to its start, and why the placer chose its node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.event import CHRONICLE
+from rmctl.store import effects, events
+from rmctl.store.db.transaction import Tx
+from rmctl.store.events import EventRecord
+from rmctl.store.specs import generations
+
+Row = tuple[str, ...]
+NEWEST_EVENTS = 50
+MAX_RANKED = 10
+
+
+def steps(tx: Tx, job: Job) -> tuple[Row, ...]:
+    """Time and text of each known step, from the last change of its bundle until it was ready."""
+    decision = _decision(tx, job)
+    timeline = _request(tx, job, before=decision.last_at if decision else tx.now)
+    if decision is not None:
+        timeline.append((decision.last_at, f"placed on {decision.message}"))
+    start = _start(tx, job)
+    if start is not None:
+        timeline.append((start.created_at, f"{start.kind} recorded as {start.key}"))
+        if start.completed_at is not None:
+            took = (start.completed_at - (start.started_at or start.created_at)) * 1000
+            timeline.append((start.completed_at, f"{start.state} after {max(took, 0):.0f} ms"))
+    if job.status.ready_at is not None:
+        timeline.append((job.status.ready_at, "ready"))
+    return tuple((_clock(at), text) for at, text in sorted(timeline, key=lambda step: step[0]))
+
+
+def choice(tx: Tx, job: Job) -> tuple[Row, ...]:
+    """The chosen node, the nodes ranked below it, and the counts of refused nodes by reason, all as of the decision."""
+    decision = _decision(tx, job)
+    ranked = decision.payload.get("ranked") if decision is not None else None
+    if decision is None or not isinstance(ranked, list):
+        return ()
+    best = next((plan for plan in ranked if plan.get("node") == job.status.node), None)
+    if best is None:
+        return ()
+    drawn = decision.payload.get("drawn") or ()
+    rows: list[Row] = [(str(best["node"]), "chosen", _advantage(ranked, drawn))]
+    for plan in ranked[:MAX_RANKED]:
+        if plan is not best:
+            equal = plan["node"] in drawn
+            reason = "equal, not drawn" if equal else _disadvantage(best["levels"], plan["levels"])
+            rows.append((str(plan["node"]), "fits too", reason))
+    refused = decision.payload.get("refused")
+    if isinstance(refused, Mapping):
+        rows += [(f"{count} more", "refused", str(reason)) for reason, count in sorted(refused.items())]
+    return tuple(rows)
+
+
+def _advantage(ranked: Sequence[Any], drawn: Sequence[Any]) -> str:
+    if drawn:
+        return f"drawn at random among {len(drawn)} nodes that are equal on all levels but the last"
+    return "the only one that fits" if len(ranked) == 1 else ""
+
+
+def _disadvantage(best: Mapping[str, float], other: Mapping[str, float]) -> str:
+    """The first level on which the two nodes differ, which decides."""
+    for level, value in best.items():
+        if other.get(level) != value:
+            return f"{level.replace('_', ' ')} {other.get(level, 0):g}, not {value:g}"
+    return "equal, and later by name"
+
+
+def _request(tx: Tx, job: Job, *, before: float) -> list[tuple[float, str]]:
+    """The latest generation of its owner's spec before the job was placed, if it is still on record."""
+    for generation in generations.of(tx, job.owner) if job.owner else ():
+        if generation.at is not None and generation.at <= before:
+            verb = "created" if generation.number == 1 else "applied"
+            return [(generation.at, f"{generation.written_by} {verb} generation {generation.number}")]
+    return []
+
+
+def _decision(tx: Tx, job: Job) -> EventRecord | None:
+    recent = events.list_for(tx, uid=job.uid, limit=NEWEST_EVENTS, without=CHRONICLE)
+    return next((event for event in recent if event.type == "PlacementDecision"), None)
+
+
+def _start(tx: Tx, job: Job) -> EffectRecord | None:
+    """The effect that started the current attempt."""
+    key = f"start/{job.status.run_generation}/{job.status.attempt}"
+    return next((effect for effect in effects.list_of(tx, job.uid) if effect.key == key), None)
+
+
+def _clock(at: float) -> str:
+    """`10:49:57.912`"""
+    return datetime.fromtimestamp(at, UTC).strftime("%H:%M:%S.%f")[:-3]
