@@ -73,7 +73,7 @@ def test_ten_keys_are_reconciled_in_two_commits(cycle: Cycle) -> None:
 
 
 def test_a_key_costs_few_statements(cycle: Cycle) -> None:
-    """Of the writer: four updates, and one deletion per reconcile. New rows share inserts, and it needs no savepoint."""
+    """Four updates, and one deletion per reconcile. New rows share inserts, and no savepoint is needed."""
     statements: list[str] = []
     cycle.store.writer._connection.driver.set_trace_callback(statements.append)
     cycle.run()
