@@ -72,9 +72,8 @@ def list_fields(tx: Tx, kind: str, required: str, *others: str) -> Sequence[Any]
     """
     fields = [_field(*path.split(".", 1)) for path in (required, *others)]
     query = select(table.c.project, table.c.name, *fields).order_by(table.c.created_at.desc())
-    return tx.execute(
-        query.where(table.c.kind == kind, table.c.deletion_timestamp.is_(None), fields[0].is_not(None))
-    ).all()  # type: ignore[no-any-return]
+    living = query.where(table.c.kind == kind, table.c.deletion_timestamp.is_(None))
+    return list(tx.execute(living.where(fields[0].is_not(None))))
 
 
 def _field(column: str, path: str) -> ColumnElement[Any]:

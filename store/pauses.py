@@ -48,7 +48,8 @@ def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
     groups = (Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str))
-    for key in filter(None, (resource.owner, *groups)):
+    keys: list[Ref | str] = [*groups] if resource.owner is None else [resource.owner, *groups]
+    for key in keys:
         found = _annotations_of(tx, key)
         if found is not None and PAUSED in found[1]:
             return found[0], str(found[1][PAUSED])
