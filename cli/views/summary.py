@@ -16,7 +16,7 @@ WIDE = ("GENERATION", "ADDRESS", "LABELS")
 
 
 class Summary(NamedTuple):
-    """`document` has at least its kind and its metadata. Only a single resource comes with its `sentence`."""
+    """`document` has at least its kind and its metadata. Only a single resource has `sentence` and `facts`."""
 
     document: Document
     ready: str
@@ -24,6 +24,7 @@ class Summary(NamedTuple):
     where: str = "-"
     detail: str = ""
     sentence: str = ""
+    facts: Sequence[Document] = ()
 
     @property
     def is_problem(self) -> bool:
@@ -47,7 +48,7 @@ def read_table(answer: Document, kind: str) -> list[Summary]:
         cells = dict(zip(names, map(str, row["cells"]), strict=True))
         document = {**row["object"], "apiVersion": "rmctl/v1", "kind": kind}
         line = (cells["Ready"], cells["Reason"], cells["Where"], cells["Detail"])
-        found.append(Summary(document, *line, sentence=str(row.get("sentence", ""))))
+        found.append(Summary(document, *line, str(row.get("sentence", "")), row.get("facts", ())))
     return found
 
 
@@ -106,6 +107,6 @@ def _wide_cells(document: Document) -> tuple[str, ...]:
 
 
 def not_ready(found: Sequence[Summary]) -> list[Document]:
-    """The resources with a problem, jobs first: their state explains that of the others."""
+    """The resources with a problem, owned ones first: their state explains that of their owners."""
     bad = [summary.document for summary in found if summary.is_problem]
-    return sorted(bad, key=lambda document: document.get("kind") != "job")
+    return sorted(bad, key=lambda document: not metadata(document).get("ownerReferences"))

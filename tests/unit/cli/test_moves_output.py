@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 import pytest
 from freezegun import freeze_time
 
-from rmctl.api.http.summary import sentence, summarize
 from tests.support.cli_moves import ORDER, a_drain, a_migration, a_moving_job, an_interruption, moves_under_way
 from tests.support.cli_objects import NOW, a_node, ago, all_kinds, the_demo
 from tests.support.cli_runs import Rmctl
 from tests.support.fake_api import Answer, FakeApi
+from tests.support.presenting import sentence, summarize
 
 Golden = Callable[[str, str], None]
 
@@ -28,9 +28,7 @@ def fleet(api: FakeApi) -> FakeApi:
     api.on("GET /apis/rmctl/v1", all_kinds())
     for plural, items in {**{plural: [] for plural in the_demo()}, **moves_under_way()}.items():
         api.lists(plural, *items)
-    api.lists(
-        "nodes", a_node("node-a", 2, 2, jobs=["a/primary/b"], noSchedule=[{"reason": "draining", "by": "drain/node-a"}])
-    )
+    api.lists("nodes", a_node("node-a", 2, 2, noSchedule=[{"reason": "draining", "by": "drain/node-a"}]))
     api.on("GET effects", Answer({"items": []}))
     api.on("GET events", Answer({"items": []}))
     return api
@@ -64,9 +62,9 @@ ENDED = [
     a_migration("00000003", "a/primary/b", *ORDER[:-1], "lost", reason="both instances ended"),
     a_migration("00000004", "a/primary/b", *ORDER[:-1]),
     a_moving_job("a/primary/b", "00000005", "pending", reason="waits for its turn"),
-    a_drain("node-a", ("True", "Done", "is empty"), ("a/primary/b", "migrated", "runs on node-b")),
+    a_drain("node-a", ("True", "Done", "node-a has no jobs"), ("a/primary/b", "migrated", "runs on node-b")),
     a_drain("node-a", ("False", "Partial", "1 job is left"), ("a/primary/b", "stuck", "x"), reason="1 job is left"),
-    a_drain("node-a", ("False", "Migrating", "x"), ("a/primary/b", "migrating", "x"), endsAt=ago(1)),
+    a_drain("node-a", ("False", "Migrating", "moves jobs away"), ("a/primary/b", "migrating", "x"), endsAt=ago(1)),
     an_interruption("node-a", ("False", "Draining", "x"), deadline=None, kind="rebalance"),
     an_interruption("node-a", ("False", "Draining", "x"), deadline=ago(1)),
     an_interruption("node-a", ("True", "Lapsed", "the machine was not taken away"), outcome="lapsed"),

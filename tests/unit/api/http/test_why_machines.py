@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.api.http.explain.why import Section, why
+from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.detail import detail
-from rmctl.api.http.pages.index import Index
+from rmctl.api.http.presenters.report import Section
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.machine_requests import MachineRequest, launch_effect
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
@@ -55,7 +56,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 def sections(store: Store, ref: Ref, *titles: str) -> list[Section]:
     with store.read() as tx:
-        return [section for section in why(tx, resources.get(tx, ref), None).sections if section.title in titles]
+        return [section for section in build_report(tx, resources.get(tx, ref)).sections if section.title in titles]
 
 
 def set_machine(store: Store, **fields: object) -> None:
@@ -74,8 +75,12 @@ def test_a_job_tells_how_far_its_machine_is_and_what_follows_if_it_does_not_come
     set_machine(store)
     ordered = ("node/spot-1", "ordered", "1m40s ago", "m5.large of aws in eu-1a, 0.04 per hour")
     assert sections(store, JOB, "Machine", "If it does not join") == [
-        Section("Machine", (ordered, ("", "launched", "not yet", ""))),
-        Section("If it does not join", ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated")),
+        Section("launch", "Machine", (ordered, ("", "launched", "not yet", ""))),
+        Section(
+            "launch-deadlines",
+            "If it does not join",
+            ("in 8m20s its jobs are rescheduled", "in 13m20s it is terminated"),
+        ),
     ]
     set_machine(store, booting_since=Clocked().time - 90)
     (machine,) = sections(store, JOB, "Machine")
@@ -97,11 +102,15 @@ def test_a_pool_and_its_page_list_its_tiers_and_the_types_that_its_cloud_refuses
 
     store.write(write)
     with store.read() as tx:
-        page = detail(tx, Index().read(tx), resources.get(tx, POOL), None)
+        page = detail(tx, StatusIndex().read(tx), resources.get(tx, POOL), None)
     assert {"Tiers", "Avoided after failed launches"} <= {section.title for section in page.sections}
     assert sections(store, POOL, "Tiers", "Avoided after failed launches") == [
-        Section("Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),
-        Section("Avoided after failed launches", (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),)),
+        Section("tiers", "Tiers", (("spot", "2 of at most 3 nodes, 1 on the way", "0 vcpu free", "0.08 per hour"),)),
+        Section(
+            "backoffs",
+            "Avoided after failed launches",
+            (("m5.large", "eu-1a", "until 1970-01-12T13:46:40Z", "no capacity"),),
+        ),
     ]
 
 
@@ -121,4 +130,4 @@ def test_an_idle_machine_tells_when_it_is_given_back(store: Store, seconds: int,
 
     assert sections(store, NODE, "If no job comes") == []
     store.write(write)
-    assert sections(store, NODE, "If no job comes") == [Section("If no job comes", (told,))]
+    assert sections(store, NODE, "If no job comes") == [Section("idle", "If no job comes", (told,))]
