@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rmctl.resources.conditions import Condition
-from rmctl.resources.kinds.job import Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
+from rmctl.resources.kinds.job import Blocker, Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
 from rmctl.store.resource_rows import changed
 
 
@@ -32,17 +32,15 @@ class JobSummary(NamedTuple):
     ever_ran: bool
     owes_restart: bool
     consecutive_failures: int
+    verdict: Verdict | None
     terminal: str | None
+    blocker: Blocker | None
     restarts: Restarts
     last_exit: LastExit | None
     deferred: Deferral | None
     disruption: Permit | None
     schedule: Clock | None
     conditions: tuple[Condition, ...]
-
-    @property
-    def verdict(self) -> Verdict | None:
-        return None if self.terminal is None else Verdict.decode(self.terminal)
 
 
 _copied_fields = attrgetter(*JobSummary._fields[1:])
