@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.node import Node, SpareStatus
+from rmctl.resources.kinds.node import Node, NodeStatus, SpareStatus
 from rmctl.resources.names import Ref
-from rmctl.store import queue, resources
+from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 
 
 def consume(tx: Tx, node: str) -> None:
-    """Record the first claim on a spare, and wake its spare pool. Does nothing for other nodes."""
+    """Record the first claim on a spare. Does nothing for other nodes."""
     found = _find(tx, node)
     if found is None or not found.is_spare:
         return
     spare = (found.status.spare or SpareStatus()).model_copy(update={"consumed": True})
     resources.replace_status(tx, found, found.status.model_copy(update={"spare": spare}))
-    queue.enqueue(tx, Ref("spare-pool", found.spec.pool))
 
 
 def check_unconsumed(tx: Tx, node: str) -> None:
@@ -48,3 +47,12 @@ def _find(tx: Tx, node: str) -> Node | None:
 
 def spare_pool_of(_tx: Tx, node: Node) -> list[Ref]:
     return [] if node.spec.spare is None else [Ref("spare-pool", node.spec.pool)]
+
+
+def spare_changed(before: Node, after: Node) -> bool:
+    """Whether the node is a spare that has connected, been consumed, or changed its warmth or schedulability."""
+    return after.spec.spare is not None and _state(before.status) != _state(after.status)
+
+
+def _state(status: NodeStatus) -> tuple[object, ...]:
+    return status.phase, status.spare, status.terminate, {block.reason for block in status.no_schedule}

@@ -21,6 +21,7 @@ from rmctl.api.http.summary import condition, counted, runs_stopped
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import people, shown
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import stored_kind
 
 MANAGER = "rmctl-verbs"
@@ -350,7 +351,7 @@ def _is_paused(target: Target) -> bool:
 def _is_closed(target: Target) -> bool:
     blocks = target.field("status", "noSchedule")
     reasons = {str(one.get("reason", "")).lower() for one in blocks} if isinstance(blocks, list) else set()
-    return bool(target.field("spec", "cordoned")) or "draining" in reasons
+    return bool(target.field("spec", "cordoned")) or DRAINING in reasons
 
 
 ACTIONS: Mapping[str, Action] = {

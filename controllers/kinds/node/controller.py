@@ -248,7 +248,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
     if concerns_jobs:
         wake += sorted({claim.owner for claim in view.allocations})
     wake += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
-    wake += (*_spare_pool_of(node, status), *_drain_of(node, view.drain, status))
+    wake += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:
         wake.append(view.interruption.ref)
     if kept_volumes.is_retained(builder.conditions) != kept_volumes.is_retained(node.status.conditions):
@@ -378,11 +378,3 @@ def _drain_of(node: Node, drain: Drain | None, status: NodeStatus) -> tuple[Ref,
     """The drain, once a job has left the node or its machine is to be terminated."""
     progressed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
     return (drain.ref,) if drain is not None and drain.runs and progressed else ()
-
-
-def _spare_pool_of(node: Node, status: NodeStatus) -> tuple[Ref, ...]:
-    """The spare pool, once a spare has come, opened, closed or changed its warmth."""
-    before, after = (
-        (one.phase, one.spare, one.terminate, {row.reason for row in one.no_schedule}) for one in (node.status, status)
-    )
-    return (Ref("spare-pool", node.spec.pool),) if node.spec.spare is not None and before != after else ()

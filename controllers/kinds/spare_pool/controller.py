@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from rmctl.controllers.fleet.changes import AddNode, RequestDrain, TagSpare, Unconsumed
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.spares import spare_pool_of
+from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
 from rmctl.controllers.kinds.spare_pool import report
 from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen, surplus
@@ -56,7 +56,7 @@ class SparePoolView:
 class SparePoolController:
     kind: ClassVar[str] = "spare-pool"
     places: ClassVar[bool] = True
-    watches = (Watches(Node, spare_pool_of, on=("removal",)),)
+    watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
     """Its orders show in the fleet view before they are committed, as those of jobs do."""
 
     def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from rmctl.controllers.fleet.job_summary import summarized
+from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.controllers.kinds.bundle.watches import affects_bundle
+from rmctl.controllers.kinds.node_service import NodeServiceController
+from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import (
@@ -29,8 +34,12 @@ from rmctl.resources.kinds.job import (
     Verdict,
 )
 from rmctl.resources.kinds.job_references import Place
-from tests.support.builders import a_job_entry
+from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.store import Store
+from tests.support.builders import a_bundle, a_job_entry, a_job_spec
 from tests.support.controllers_bundle import NOW, BundleStage
+from tests.support.fake_environment import Clocked
 
 STARTING = condition("Ready", False, "Starting", "starts on n")
 OTHERS: dict[str, Any] = {
@@ -152,8 +161,23 @@ def test_an_exit_wakes_its_bundle() -> None:
     assert affects_bundle(stage.bundle, job, replace(job, status=failed))
 
 
-def test_a_bundle_cannot_read_a_field_that_does_not_enqueue_it() -> None:
-    job = summarized(BundleStage.of().up().jobs["ch.primary.web"])
-    assert job.status.phase == "running"
+@pytest.mark.parametrize(
+    ("controller", "ref", "spec"),
+    [
+        (BundleController(), Ref("bundle", "ch", "default"), a_bundle()),
+        (NodeServiceController(), Ref("node-service", "ch"), {"job": {"command": ["true"]}}),
+    ],
+    ids=["bundle", "node-service"],
+)
+def test_an_owner_cannot_read_a_field_that_does_not_enqueue_it(controller: Any, ref: Ref, spec: Any) -> None:
+    with closing(Store.in_memory(Clocked(), WATCHES)) as store:
+        owner = store.write(lambda tx: resources.create(tx, ref, spec))
+        store.write(
+            lambda tx: resources.create(tx, Ref("job", "ch.primary.web", "default"), a_job_spec(), owner=owner.uid)
+        )
+        with store.read() as tx:
+            jobs = controller.observe(owner, FleetReader(tx, Fleet(store), 0.0)).jobs
+    (job,) = jobs.values() if isinstance(jobs, dict) else jobs
+    assert job.status.phase == "pending"
     with pytest.raises(AttributeError, match="pid"):
         _ = job.status.pid
