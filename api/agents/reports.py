@@ -8,12 +8,11 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from rmctl.api.agents.hello import Greeting, Welcomed, accept_hello, find_stale_folders, warn
 from rmctl.api.agents.instances import put_newer, standing
 from rmctl.api.agents.messages import Hello, JobFolder, stop_stray
-from rmctl.api.agents.report_batch import Answer, Report
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.canonical_json import Document
@@ -39,6 +38,16 @@ DUPLICATE_AGENT = (
     "two agents use the credential of this node and keep disconnecting each other; "
     "stop one of them, or give it an empty folder and a name of its own: rmctl node join NAME"
 )
+ReportResult = StopJob | Exception | None
+"""The command that stops the instance, if it must not run; or why the report could not be stored."""
+
+
+class Report(NamedTuple):
+    """One change of an instance, with its sequence number on the node's stream."""
+
+    node: str
+    seq: int
+    instance: Instance
 
 
 class AgentFacts:
@@ -67,15 +76,8 @@ class AgentFacts:
             for node in resources.list_all(tx, "node"):
                 self._track_quiet(node)
 
-    def hello(self, hello: Hello) -> Greeting:
-        """Identify the node and store its inventory and instances."""
-        (answer,) = self.hello_all([hello])
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
-
     def hello_all(self, hellos: Sequence[Hello]) -> list[Greeting | BaseException]:
-        """Like `hello` for each of them, in one write. An error concerns its own Hello only."""
+        """Identify the nodes and store their inventories and instances in one write. Each Hello fails on its own."""
         requests = self._store.write_all([partial(self._accept, hello=hello) for hello in hellos])
         return [one.error or self._greet(hello, *one.result) for hello, one in zip(hellos, requests, strict=True)]
 
@@ -99,18 +101,8 @@ class AgentFacts:
         """Record a heartbeat of each node, by the server's clock. Silent and lost nodes are reconciled."""
         self._store.write(lambda tx: _store_heartbeats(tx, beating, frozenset(self._quiet)))
 
-    def report(self, node: str, seq: int, instance: Instance) -> StopJob | None:
-        """Store a change of one instance; a `seq` that was stored before is ignored.
-
-        Returns the command that stops the instance if it runs without capacity claimed for it.
-        """
-        (answer,) = self.report_all([Report(node, seq, instance)])
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    def report_all(self, reports: Sequence[Report]) -> list[Answer]:
-        """Like `report` for each of them, in one write.
+    def report_all(self, reports: Sequence[Report]) -> list[ReportResult]:
+        """Store instance changes in one write. A `seq` that was stored before is ignored.
 
         If one of them cannot be stored, none of its node is, since a node sends no report again before the last one
         that was stored. Other nodes are not affected.
@@ -119,7 +111,7 @@ class AgentFacts:
         for place, report in enumerate(reports):
             of_nodes.setdefault(report.node, []).append(place)
         writes = [partial(self._store_reports, reports=[reports[place] for place in of]) for of in of_nodes.values()]
-        answers: list[Answer] = [None] * len(reports)
+        answers: list[ReportResult] = [None] * len(reports)
         for places, request in zip(of_nodes.values(), self._store.write_all(writes), strict=True):
             if request.error is not None and not isinstance(request.error, Exception):
                 raise request.error
