@@ -284,6 +284,7 @@ class Server:
         agents = self._bound_for_agents()
         return Services(
             store=self._store,
+            status_index=self._manager.fleet.status_index,
             now=self._environment.now,
             server=ServerInfo(
                 version=VERSION,

@@ -139,7 +139,7 @@ class FleetReader(Reader):
 
     def problems(self, project: str | None) -> Sequence[Problem]:
         """The problems of a project, or of all resources, the oldest first."""
-        return self._fleet.problems.list(self._tx, project)
+        return self._fleet.status_index.read(self._tx).alertable(project)
 
     def scheduling(self) -> Scheduling:
         """The placement settings of the server."""

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
-from rmctl.controllers.fleet.problems import Problems
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.fleet.waiting_line import Waiting, WaitingLine
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.placement import Amounts, Atom, Claim, FleetView, NodeDevices, NodeView, Spare, node_devices
@@ -58,12 +58,12 @@ class Fleet:
 
     def __init__(self, store: Store, scheduling: Scheduling = PLAIN) -> None:
         self.scheduling = scheduling
+        self.status_index = StatusIndex()
         self._store = store
         self._clear()
 
     def _clear(self) -> None:
         self.view = FleetView()
-        self.problems = Problems()
         self.nodes = PoolNodes()
         self._rooms: dict[str, dict[str, tuple[int, int]]] = {}
         self._facts: dict[str, NodeFacts] = {}
@@ -95,6 +95,7 @@ class Fleet:
             with self._store.read_followed() as tx:
                 self._load(tx)
             self._store.add_follower(self)
+            self._store.subscribe(self.status_index.on_commit)
 
     def reload(self, tx: Tx) -> None:
         """Load the store again. Nodes that were heard stay so, and jobs that wait look for a place again."""
@@ -178,11 +179,9 @@ class Fleet:
             match note:
                 case ResourceWritten(resource=resource):
                     self._revision = max(self._revision, resource.resource_version)
-                    self.problems.put(resource)
                     self._written(resource)
                 case ResourceDeleted(resource=resource, revision=revision):
                     self._revision = max(self._revision, revision)
-                    self.problems.drop(resource)
                     self._forget(resource)
                 case Reserved(allocation=allocation):
                     self._placements = max(self._placements, note.number)
