@@ -16,11 +16,9 @@ from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutProgress
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.exits import ExitCause, signal_name
+from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 
 MAX_NAMED = 3
-FAILURE_CAUSES: frozenset[ExitCause] = frozenset({"exited", "probeFailed", "outOfMemory", "shimLost"})
-"""The ends that a job's version is to blame for."""
 
 
 def spec_version(spec: JobSpec) -> str:
@@ -99,15 +97,16 @@ def _stuck(job: Job) -> str:
     if status.deferred is not None and status.deferred.reason in ("FilesRefused", "ReplacementFailed"):
         return status.deferred.message.rstrip(".")
     stalled = conditions.find(status.conditions, "Stalled")
-    return stalled.message.partition(". ")[0] if stalled is not None and stalled.status == "True" else ""
+    if stalled is None or stalled.status != "True":
+        return ""
+    return job.blocker_for(stalled.reason) or stalled.message
 
 
 def _describe_exit(last: LastExit) -> str:
     """`exit 3 after 25ms`"""
     if last.cause != "exited" or (last.code is None and last.signal is None):
         return last.reason or "failed"
-    code = signal_name(last.signal) if last.signal is not None else f"exit {last.code}"
-    return f"{code} after {format_duration(last.ran_seconds)}"
+    return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
 
 
 def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:

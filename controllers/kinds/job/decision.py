@@ -8,7 +8,7 @@ from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import AddNode, FreeSlot, Release, Reserve, TakeSlot, Vacant
-from rmctl.controllers.kinds.job import instances, messages
+from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
 from rmctl.controllers.kinds.job.recovery import (
     HOUR,
@@ -22,11 +22,12 @@ from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Job, JobStatus
+from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
+from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.machine import NewMachine
 from rmctl.store.resource_rows import changed
 
@@ -63,7 +64,9 @@ class DecisionBuilder:
         now = whole_milliseconds(facts.now)
         states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
         status = after_clock_change(job.status, facts.clock_set_at, now)
-        return cls(job, view, facts, now, states, status if status.deferred is None else updated(status, deferred=None))
+        if status.deferred is not None or status.blocker is not None:  # every reconcile decides these anew
+            status = updated(status, deferred=None, blocker=None)
+        return cls(job, view, facts, now, states, status)
 
     @property
     def wanted(self) -> str:
@@ -78,6 +81,22 @@ class DecisionBuilder:
     def wanted_claim(self) -> Allocation | None:
         wanted = self.wanted
         return next((claim for claim in self.view.allocations if claim.instance == wanted), None)
+
+    @property
+    def move_under_way(self) -> Move | None:
+        move = self.status.move
+        return None if move is None or move.over else move
+
+    @property
+    def move_target(self) -> str | None:
+        """The ID of the new instance of a move that is under way."""
+        move = self.move_under_way
+        return None if move is None else move.target
+
+    @property
+    def kept_instances(self) -> frozenset[str]:
+        """The instances that must not be stopped."""
+        return frozenset(() if self.job.deleting else filter(None, (self.wanted, self.move_target)))
 
     @property
     def outdated(self) -> bool:
@@ -96,8 +115,11 @@ class DecisionBuilder:
         return changed(self, status=updated(self.status, **fields))
 
     def deferring(self, cause: DisruptionCause, reason: DeferralReason, message: str) -> DecisionBuilder:
-        """Keep the current instance as it is for now. Every reconcile decides that anew."""
+        """Keep the current instance as it is for now."""
         return self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message))
+
+    def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
+        return self.with_status(blocker=Blocker(reason=reason, message=message))
 
     def requeue_at(self, *times: float | None) -> DecisionBuilder:
         """Reconcile again no later than the earliest of these times, in unix seconds."""
@@ -195,7 +217,7 @@ def _crash_looping(status: JobStatus, ready: Condition) -> Condition | None:
     if status.consecutive_failures < 2:
         return None
     last = status.last_exit
-    exit_ = "" if last is None else f", the last: {messages.exit_status(last.code, last.signal)}"
+    exit_ = "" if last is None else f", the last: {exit_status(last.code, last.signal)}"
     looping = ready.status != "True"
     reason = "RepeatedExit" if looping else "Running"
     return condition("CrashLooping", looping, reason, f"{status.consecutive_failures} failures in a row{exit_}")

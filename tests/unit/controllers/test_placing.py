@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.expansion import expand
-from rmctl.controllers.kinds.job.view import JobView, placement_request
+from rmctl.controllers.kinds.job.placer import placement_request
+from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.placement_requests import Mate, policy_of, request_for
 from rmctl.controllers.placement_settings import PLAIN
 from rmctl.placement import LEXICOGRAPHIC, Amounts, FleetView, Forbid, NodeView, Request, Spare
@@ -136,7 +137,9 @@ def test_an_override_of_reservations_is_passed_on() -> None:
 
 @pytest.mark.req("F151", "F157", "FA15")
 def test_the_question_of_a_failed_job_leaves_its_node_out_with_a_second_chance() -> None:
-    status = JobStatus(excluded_node="a", excluded_reason="recovering from this node", ever_ran=True)
+    status = JobStatus(
+        excluded_node="a", excluded_cause="failed", excluded_reason="recovering from this node", ever_ran=True
+    )
     request = placement_request(a_job(), status, JobView(), FleetView(), {"b": "b has not enough free vcpu"})
     assert request.excluded == {"a": "recovering from this node", "b": "b has not enough free vcpu"}
     assert request.second_chance == {"a"}
@@ -144,7 +147,7 @@ def test_the_question_of_a_failed_job_leaves_its_node_out_with_a_second_chance()
 
 @pytest.mark.req("FA14")
 def test_the_question_of_a_refused_job_leaves_the_refusing_node_out_without_one() -> None:
-    status = JobStatus(excluded_node="a", excluded_reason="refused the start: no room")
+    status = JobStatus(excluded_node="a", excluded_cause="refused", excluded_reason="refused the start: no room")
     assert placement_request(a_job(), status, JobView(), FleetView()).second_chance == frozenset()
 
 
