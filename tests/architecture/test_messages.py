@@ -1,4 +1,4 @@
-"""No code takes a message apart, so rewording one cannot change behaviour."""
+"""Only the listed functions take a message apart, so rewording one cannot change other behaviour."""
 
 from __future__ import annotations
 
@@ -8,20 +8,40 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.architecture.tree import CORE, modules, shown
+from tests.architecture.tree import PACKAGES, modules, shown
 
 TEXTS = ("message", "terminal", "detail", "excluded_reason")
-MENTIONS_TEXT = re.compile("|".join(TEXTS))
 STRING_METHODS = {
     *("partition", "rpartition", "split", "rsplit", "startswith", "endswith"),
     *("removeprefix", "removesuffix", "replace", "find", "index"),
 }
 REGEX_METHODS = {"match", "fullmatch", "search", "findall", "finditer"}
+ANY_TEXT = f"(?:{'|'.join(TEXTS)})"
+SUSPECT = re.compile(
+    rf"{ANY_TEXT}\b.{{0,20}}(?:\.\w+\(| [=!]= )|(?: in |\.(?:{'|'.join(REGEX_METHODS)})\().*{ANY_TEXT}"
+)
+"""Spares parsing the modules and functions in which no line could match."""
 EXCEPTIONS = {
     "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the texts",
     "resources/deletion.py: clause": "a custom controller's message may repeat the prefix",
     "controllers/service_jobs.py: in_service": "renames a field path, whatever the words around it",
+    "api/agents/messages.py: parse_result": "an old agent can only refuse files by quoting a marker",
+    "api/http/operations/exec.py: _run": "this detail is a document",
+    "api/http/resources/node_output.py: ask": "this detail is a document",
+    "api/http/presenters/base.py: sentence": "chooses the final punctuation",
+    "cli/reporting.py: restore_keys": "renames a job, whatever the words around it",
+    "cli/typer_app.py: _usage": "Typer's errors have only a text",
+    "cli/typer_app.py: _hint": "Typer's errors have only a text",
 }
+DEPEND_ON_WORDING = {
+    "api/http/problems.py: cause_of",
+    "cli/client/waiting.py: _is_blocking",
+    "cli/client/waiting.py: _way_out",
+    "cli/commands/run.py: _await_start",
+    "cli/demo/run.py: _outcome",
+    "cli/errors.py: __str__",
+}
+"""Check these when rewording a message. Add nothing here."""
 
 
 def is_text(node: ast.expr) -> bool:
@@ -54,16 +74,14 @@ def parsing_functions(source: str) -> Iterator[str]:
     lines = source.splitlines()
     for node in ast.walk(ast.parse(source)):
         is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        if is_function and any(map(MENTIONS_TEXT.search, lines[node.lineno - 1 : node.end_lineno])):
+        if is_function and any(map(SUSPECT.search, lines[node.lineno - 1 : node.end_lineno])):
             yield from [node.name] if any(map(parses_text, ast.walk(node))) else []
 
 
-def test_no_function_parses_a_message() -> None:
-    sources = ((shown(path), path.read_text(encoding="utf-8")) for path in modules(*CORE))
-    parsers = {
-        f"{path}: {name}" for path, text in sources if MENTIONS_TEXT.search(text) for name in parsing_functions(text)
-    }
-    assert parsers == EXCEPTIONS.keys()
+def test_no_other_function_parses_a_message() -> None:
+    sources = ((shown(path), path.read_text(encoding="utf-8")) for path in modules(*PACKAGES))
+    parsers = {f"{path}: {name}" for path, text in sources if SUSPECT.search(text) for name in parsing_functions(text)}
+    assert parsers == EXCEPTIONS.keys() | DEPEND_ON_WORDING
 
 
 @pytest.mark.parametrize(
