@@ -9,7 +9,7 @@ group's version for `minReadySeconds`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from rmctl.resources.durations import format_duration
@@ -21,6 +21,7 @@ from rmctl.resources.kinds.rollout import (
     Suspension,
     SuspensionReason,
 )
+from rmctl.resources.values import changed
 
 State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
 """`missing`: not created yet. `outdated`: has not received the version. The others have received it; `busy` and
@@ -136,8 +137,8 @@ class _Rollout:
         for name, digest in version.groups.items():
             own = [member for member in members if member.group == name]
             created = is_new and policy.watches_new_groups and all(member.state == "missing" for member in own)
-            changed = any(member.state == "outdated" or member.name in suspects for member in own)
-            if name in groups or not own or not (created or changed):
+            modified = any(member.state == "outdated" or member.name in suspects for member in own)
+            if name in groups or not own or not (created or modified):
                 continue
             current = [member for member in own if member.state not in ("missing", "outdated") and not member.exempt]
             if policy.skips_down:
@@ -217,8 +218,8 @@ class _Rollout:
             for name, group in self.groups.items()
         }
         skipped = {member.name for member in self.members if member.name in released and self.is_skipped(member)}
-        members = [replace(member, state="unready") if member.name in released else member for member in self.members]
-        return replace(self, members=members, groups=groups, ignored=self.ignored | skipped)
+        members = [changed(member, state="unready") if member.name in released else member for member in self.members]
+        return changed(self, members=members, groups=groups, ignored=self.ignored | skipped)
 
     def batch(self, release: tuple[str, ...], halt: Halt | None) -> Batch:
         held = frozenset(member.name for member in self.outdated())

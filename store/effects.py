@@ -28,6 +28,7 @@ from rmctl.resources.records.effect import (
 )
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import Resource
+from rmctl.resources.values import changed
 from rmctl.store import events, resource_rows
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
@@ -37,7 +38,6 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import ClaimLost, EffectMismatch
 from rmctl.store.notifications import EffectDue, EffectFinished
 from rmctl.store.queue import hashed
-from rmctl.store.resource_rows import changed
 
 LEASE_SECONDS = 120.0
 OPEN = or_(table.c.state == "pending", table.c.state == "indeterminate")

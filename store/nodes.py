@@ -16,12 +16,12 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.devices import Device
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, LogTail, Nic, NodeFacts
+from rmctl.resources.values import changed
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, streams
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import NodeReported
-from rmctl.store.resource_rows import changed
 
 KEEP_TAILS = 2
 """Log tails kept for each job: of the current and the previous attempt."""

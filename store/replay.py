@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from rmctl.resources.names import Ref
+from rmctl.resources.values import changed
 from rmctl.store import changes, events, resources
 from rmctl.store.db import tables
 from rmctl.store.db.scopes import Scope
@@ -18,7 +19,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, Journal
 from rmctl.store.errors import Corrupt, RehearsalOutdated
 from rmctl.store.notifications import EventRecorded, KeyDue, ResourceWritten, RevisionAdded
-from rmctl.store.resource_rows import RESOURCES, AnyResource, changed
+from rmctl.store.resource_rows import RESOURCES, AnyResource
 from rmctl.store.specs import managed_fields
 
 T = TypeVar("T")

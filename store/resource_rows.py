@@ -16,6 +16,7 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Status
+from rmctl.resources.values import changed
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
 from rmctl.store.db.cached_resources import CachedResources
 from rmctl.store.db.json_text import json_text
@@ -27,7 +28,6 @@ from rmctl.store.specs.texts import document_in_log, shortened
 
 MAX_DOCUMENT = 1024 * 1024
 AnyResource = Resource[Any, Any]
-V = TypeVar("V")
 T = TypeVar("T")
 CACHED_TEXTS = 4096
 LONGEST_CACHED = 8192
@@ -93,13 +93,6 @@ def initial_status(model: type[Status]) -> tuple[Status, str]:
     """The status of new resources, which they share, and its text."""
     status = model()
     return status, status_text(status)
-
-
-def changed(value: V, **values: Any) -> V:
-    """A copy with other values: `dataclasses.replace` for hot paths."""
-    copy: V = object.__new__(type(value))
-    object.__setattr__(copy, "__dict__", value.__dict__ | values)
-    return copy
 
 
 def row_of(resource: AnyResource) -> dict[str, Any]:

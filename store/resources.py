@@ -12,6 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Kept, Spec, Status
+from rmctl.resources.values import changed
 from rmctl.store import changes, events, queue, referrers
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
@@ -26,7 +27,6 @@ from rmctl.store.resource_rows import (
     AnyResource,
     Texts,
     change_of,
-    changed,
     initial_status,
     parse_status,
     status_text,

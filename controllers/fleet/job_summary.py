@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.job import Clock, Deferral, Job, JobStatus, LastExit, Permit, Restarts, Verdict
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 
 class JobSummary(NamedTuple):

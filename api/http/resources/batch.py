@@ -30,8 +30,8 @@ from rmctl.resources.kinds.schedule import Schedule
 from rmctl.resources.model import spelled
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid
+from rmctl.resources.values import changed
 from rmctl.resources.wire import to_wire
-from rmctl.store import resource_rows
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
 from rmctl.store.replay import Replay
@@ -92,7 +92,7 @@ class BatchRoutes:
 
 
 def new_replay() -> Replay[writes.Written]:
-    return Replay(lambda written, resource: resource_rows.changed(written, resource=resource))
+    return Replay(lambda written, resource: changed(written, resource=resource))
 
 
 def _response(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
@@ -28,6 +27,7 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Broken, Bundle, BundleStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
+from rmctl.resources.values import changed
 from rmctl.store.specs.generations import record_images
 
 JOBS_FINALIZER = "rmctl/jobs"
@@ -50,7 +50,7 @@ class BundleController:
         now = whole_milliseconds(facts.now)
         decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, self._cache, now)
         assert isinstance(decision.status, BundleStatus)
-        return replace(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
+        return changed(decision, wake=templates_to_wake(resource, decision.status, view.used_templates))
 
 
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
@@ -70,7 +70,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     documents |= {name: present(jobs[name]) for name in plan.held}
     addressing = with_addresses(expected, documents, plan.held, jobs, view.neighbours, present)
     children = changes(bundle, expected, addressing.documents, jobs)
-    status = _status(bundle, view, expected, broken, replace(plan, waiting=addressing.waiting))
+    status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
     status = status.model_copy(update={"uses": addressing.uses, "images": images})
     if not children:
         status = status.model_copy(update={"delete_at": deletion_time(bundle, view.jobs, now)})

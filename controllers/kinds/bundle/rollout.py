@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from rmctl.controllers.expansion import Expected
@@ -16,6 +16,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)
@@ -59,10 +60,10 @@ def plan_rollout(
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     plan = RolloutPlan(rollout, batch.held, batch.next_check, backup_problem=backup_problem)
     if rollout.halt is None:
-        return replace(plan, progress=describe_wait(batch, policy, bundle))
+        return changed(plan, progress=describe_wait(batch, policy, bundle))
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
     failed = rollout.halt.message + unchanged
-    return replace(plan, failed=failed, stalled=describe_halt(failed, bundle, has_held_jobs=bool(batch.held)))
+    return changed(plan, failed=failed, stalled=describe_halt(failed, bundle, has_held_jobs=bool(batch.held)))
 
 
 def _wanted_spec(made: Expected, document: Document) -> JobSpec:
@@ -80,7 +81,7 @@ def _member(bundle: Bundle, made: Expected, wanted: JobSpec, job: Job | None, ne
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(made, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
     gets_another_try = job.status.history_generation < bundle.generation
-    return replace(member, stuck="") if gets_another_try else member
+    return changed(member, stuck="") if gets_another_try else member
 
 
 def _uses_disturbed_job(made: Expected, neighbours: Neighbours) -> bool:

@@ -6,7 +6,6 @@ opens runs at the start of a pass, and `after_end` closes them when an instance 
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, Literal
 
 from rmctl.controllers.expansion import run_fingerprint
@@ -21,6 +20,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 KEPT_RUNS = 10
 WRONG_CLOCK_SECONDS = 86_400.0
@@ -85,7 +85,7 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     if status.terminal is None and run.failures <= limit and builder.job.spec.active:
         return builder
     events = tuple(event for event in builder.events if event.type != "JobDropped")
-    return _closed(replace(builder, events=events), "failed", run.detail)
+    return _closed(changed(builder, events=events), "failed", run.detail)
 
 
 def _without_clock(builder: DecisionBuilder, *, goes: bool) -> DecisionBuilder:

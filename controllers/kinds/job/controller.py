@@ -31,7 +31,7 @@ from rmctl.controllers.kinds.job.view import JobView, observe
 from rmctl.controllers.kinds.job.watches import JOB_HOOKS, JOB_WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.kinds.job import Job
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 Step = Callable[[DecisionBuilder], DecisionBuilder]
 

@@ -28,7 +28,7 @@ from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from rmctl.resources.names import people
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 RELOAD_SECONDS = 1.0
 """The time that a program gets between its reload signal and the stop of an instance that it was using."""

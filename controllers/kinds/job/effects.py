@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Literal
 
 from rmctl.controllers.kinds.job import instances, ready_lists
@@ -14,6 +13,7 @@ from rmctl.resources.kinds.job_references import Place, reference_values
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.images import name_of
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, OWN_PORT, RUN_TIME, with_values
+from rmctl.resources.values import changed
 
 PROVIDER = "agents"
 STOP = "StopJob"
@@ -77,7 +77,7 @@ def start(
 
 def prepare(start: Effect, instance: instances.InstanceId) -> Effect:
     """The order to prepare this instance instead of starting it, so that `begin` can start it at once."""
-    return replace(start, kind="PrepareJob", key=instance.prepare_key)
+    return changed(start, kind="PrepareJob", key=instance.prepare_key)
 
 
 def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:

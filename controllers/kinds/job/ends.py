@@ -10,7 +10,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.exits import ExitCause
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 WITH_NODE: frozenset[ExitCause] = frozenset({"nodeLost", "fenced", "nodeShutdown"})
 """Causes that the termination or reclaim of the node's machine explains, if there was one."""

@@ -6,7 +6,7 @@ The job without its program goes first, so that the others are interrupted only 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Request, Urgency
 from rmctl.controllers.kinds.job import permits
@@ -17,6 +17,7 @@ from rmctl.controllers.kinds.job.view import Sibling, placement_request
 from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     with view.fleet.without((*(claim.id for claim in builder.ended_claims), *claims)) as fleet:
         excluded = {**builder.facts.excluded, **reasons}
         request = placement_request(builder.job, builder.status, view, fleet, excluded, now=builder.now)
-        found = plan(replace(request, second_chance=frozenset()), fleet, policy)
+        found = plan(changed(request, second_chance=frozenset()), fleet, policy)
     return Departure(reasons, claims) if found.placed else Departure()
 
 

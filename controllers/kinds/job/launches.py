@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.recovery import FAILURE, HOUR, LOSS, RULES
 from rmctl.controllers.kinds.job.resting import refused_by_node
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.resources.kinds.job import Launch
+from rmctl.resources.values import changed
 
 
 def identity(builder: DecisionBuilder, attempt: int) -> str:
@@ -27,7 +26,7 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     assert assignment.placed is not None
     node, known = assignment.placed.node, builder.status.launches
     if assignment.machine is not None:
-        builder = replace(builder, machines=(*builder.machines, assignment.machine))
+        builder = changed(builder, machines=(*builder.machines, assignment.machine))
     elif all(launch.node != node for launch in known):
         return builder
     used = [launch for launch in known if launch.used_up_at is not None and launch.node != node]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located, explain
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import Release, Reserve, TakeSlot
@@ -24,6 +22,7 @@ from rmctl.resources.kinds.migration import Migration, Strategy
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.values import changed
 
 LEAVES = "the job moves away from it"
 """Why the placer leaves out the node of a moving job."""
@@ -173,11 +172,11 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
         return f"is bound to {request.pin}"
     if migration is not None:
         overrides = request.override_reservation or migration.spec.override_reservation
-        request = replace(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
+        request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
     identity, seed = launches.identity(builder, builder.status.next_attempt), builder.facts.seed
     assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
     if assignment.placed is None and request.pin is not None and is_drained(builder, source):
-        request = replace(request, pin=None)  # leaving the node matters more than the destination
+        request = changed(request, pin=None)  # leaving the node matters more than the destination
         assignment = provisioner.assign(request, fleet, identity, seed=seed, first=FIRST_RANKED)
     if assignment.placed is not None:
         return assignment

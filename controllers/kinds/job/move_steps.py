@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import ends
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
@@ -14,6 +12,7 @@ from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 STOP_MARGIN_SECONDS = 15.0
 """Beyond the stop grace of a job, until its old instance is killed."""
@@ -59,10 +58,10 @@ def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
     """Change the move. The migration copies the reason, so a new one wakes it."""
     before = current_move(builder)
     move = before.model_copy(update=fields)
-    changed = replace(builder, status=updated(builder.status, move=move))
+    modified = changed(builder, status=updated(builder.status, move=move))
     if move.reason == before.reason:
-        return changed
-    return _wake_migration(changed)
+        return modified
+    return _wake_migration(modified)
 
 
 def enter(builder: DecisionBuilder, phase: MovePhase, *, extra_seconds: float = 0.0) -> DecisionBuilder:

@@ -8,7 +8,6 @@ wanted instance of the job, and the rest of the pass treats it as such: it stops
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 from rmctl.controllers import move_rules
 from rmctl.controllers.disruption import Wait, explain
@@ -38,6 +37,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import FailedReplacement, Move, MovePhase
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
+from rmctl.resources.values import changed
 
 TRY_AGAIN_SECONDS = 5.0
 """How often a move that has not had its turn checks for a target, and on the one that it has."""
@@ -200,7 +200,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -
     image = builder.view.image_of_new_instance(move.target_node or "", builder.now)
     rejected = next((record for record in _starts_of_target(builder, move) if record.state == "rejected"), None)
     if image and rejected is not None and not move.is_replacement:
-        builder = replace(builder, status=with_refusal(builder.status, rejected, builder.now, image))
+        builder = changed(builder, status=with_refusal(builder.status, rejected, builder.now, image))
     crashed = isinstance(target, Exited) and RULES[last_exit_of(target.row).cause] is FAILURE
     if move.is_replacement and phase == "aborted" and (refused or crashed or seen.late):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
@@ -312,7 +312,7 @@ def _with_orders(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBu
     take_over = known.get(f"apply/{move.number}")
     if "stop target" in wanted and take_over is not None and not (take_over.final or take_over.cancelled):
         # Otherwise it would reach a target whose node returns after the source has resumed its output.
-        builder = replace(builder, cancel=(*builder.cancel, take_over.key))
+        builder = changed(builder, cancel=(*builder.cancel, take_over.key))
     return builder.adding(effects=tuple(one for one in _effects(builder, move, wanted) if one.key not in known))
 
 
@@ -353,7 +353,7 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     restarts = builder.status.restarts
     if move.is_replacement:
         started = updated(with_new_run(builder.job, builder.status), run_fingerprint=move.fingerprint)
-        builder = replace(builder, status=started)
+        builder = changed(builder, status=started)
     else:
         builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
     return builder.with_status(

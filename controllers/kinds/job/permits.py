@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from rmctl.controllers import disruption, move_rules
 from rmctl.controllers.disruption import Go, Request, Urgency, Wait
 from rmctl.controllers.kinds.job import instances
@@ -13,7 +11,7 @@ from rmctl.controllers.kinds.job.recovery import updated
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.event import Event
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 RECHECK_SECONDS = 30.0
 """A waiting job is enqueued when a sibling changes, and asks again after this long in any case."""
@@ -40,7 +38,7 @@ def ask(builder: DecisionBuilder, request: Request) -> Go | Wait:
     """Every request inherits the urgency of a drain of the job's node: a restart takes the job elsewhere too."""
     drain = builder.view.drains.get(builder.status.node or "")
     if drain is not None:
-        request = replace(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
+        request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
     return disruption.may_disturb(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
 
 

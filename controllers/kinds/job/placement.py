@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers import current_catalogs, placement_requests
@@ -42,6 +41,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED, are_planned
+from rmctl.resources.values import changed
 
 AGENTS_SECONDS = 1.0
 """How often a job checks for agents after a start of the server."""
@@ -122,7 +122,7 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
         observed_generation=pending.observed_generation,
     )
     events = tuple(event for event in unplaced.events if newly_pending or event.type == "PlacementFailed")
-    return replace(unplaced, status=waiting.status, claims=builder.claims, events=events)
+    return changed(unplaced, status=waiting.status, claims=builder.claims, events=events)
 
 
 def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder:
@@ -187,7 +187,7 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     with view.fleet.without(without) as fleet:
         request = placement_request(builder.job, status, view, fleet, excluded, now=builder.now)
         if status.next_node and request.pin is None:
-            with_image = replace(request, pin=status.next_node)
+            with_image = changed(request, pin=status.next_node)
             request = with_image if plan(with_image, fleet, policy).placed else request
         identity = launches.identity(builder, status.attempt)
         assignment = provisioner.assign(request, fleet, identity, seed=builder.facts.seed, first=FIRST_RANKED)
@@ -275,7 +275,7 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
     if not refused or builder.view.unheard:
         return False
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
-    answer = plan(replace(request, excluded=excluded), fleet, policy)
+    answer = plan(changed(request, excluded=excluded), fleet, policy)
     fits = not isinstance(answer.answer, Unschedulable)
     return fits and not any(rejection.filter in PASSING for rejection in answer.rejections)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from rmctl.controllers.disruption import Request
 from rmctl.controllers.kinds.job import effects, instances, messages, permits, ready_lists
@@ -14,6 +13,7 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 NOTHING: Document = {}
 FILLED = ""
@@ -43,7 +43,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         return _follow(builder, latest)
     if latest is not None and not latest.final:
         waiting = builder.deferring("reload", "Reloading", "an earlier change is being written")
-        return replace(waiting, cancel=builder.cancel + (() if latest.cancelled else (latest.key,)))
+        return changed(waiting, cancel=builder.cancel + (() if latest.cancelled else (latest.key,)))
     sent, certain = _last_sent(builder, instance)
     if certain and sent == files:
         return builder

@@ -31,7 +31,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 DISCONNECTED_CHECK_SECONDS = 30.0
 """How often a job checks an instance without a claim on a disconnected node: changes of that node do not wake it."""

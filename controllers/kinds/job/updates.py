@@ -7,7 +7,6 @@ tag, a missing secret or a request that fits nowhere interrupts nothing.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 
 from rmctl.controllers.disruption import Request, Urgency, Wait, co_located
 from rmctl.controllers.expansion import run_fingerprint
@@ -25,7 +24,7 @@ from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause,
 from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.images import short_reference
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 REFUSED = "PULL_REFUSED"
 """The code of a pull that fails until somebody acts."""
@@ -166,7 +165,7 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
     leaving = [*_claims_being_replaced(builder), *_claims_of_followers(builder, claim.node)]
     with view.fleet.without([*(own.id for own in view.allocations), *leaving]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
-        pinned = replace(request, pin=request.pin or preferred or claim.node)
+        pinned = changed(request, pin=request.pin or preferred or claim.node)
         result = place(pinned, fleet, policy, seed=facts.seed, first=FIRST_RANKED)
         if not result.placed:
             result = place(request, fleet, policy, seed=facts.seed, first=FIRST_RANKED)

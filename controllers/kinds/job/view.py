@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from rmctl.controllers import placement_requests
 from rmctl.controllers.disruption import Budget
@@ -33,6 +33,7 @@ from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.move_slot import MoveSlot
+from rmctl.resources.values import changed
 
 START = "StartJob"
 DEFAULT_BUDGET = Budget()
@@ -173,7 +174,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     if any(row.alive for row in own.instances):
         own = _with_owner(job, own, reader, may_start=moves or _is_changing(job))
     permits = job.spec.node_service and not job.deleting and bool(own.instances) and _is_changing(job)
-    return replace(
+    return changed(
         own,
         sibling_jobs=_siblings(job, reader) if permits else siblings,
         address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
@@ -216,7 +217,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
         for path, where in job.spec.secret_keys()
         if may_start and not reader.has_secret(job.project, where.secret, where.key)
     )
-    return replace(
+    return changed(
         view,
         budget=Budget.of(owner),
         owner_restarted_at=owner.spec.restarted_at if isinstance(owner, Bundle | NodeService) else None,

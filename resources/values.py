@@ -1,0 +1,29 @@
+"""Copies frozen dataclasses with some fields changed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache, cached_property
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def changed(value: T, /, **fields: Any) -> T:
+    """The same result as `dataclasses.replace`, which is too slow for the dozens of copies that a job takes."""
+    cls: type = type(value)
+    if _is_plain(cls):
+        state = value.__dict__ | fields
+        if len(state) == len(value.__dict__):
+            copy: T = object.__new__(cls)
+            object.__setattr__(copy, "__dict__", state)
+            return copy
+    return replace(value, **fields)  # type: ignore[type-var]
+
+
+@cache
+def _is_plain(cls: type) -> bool:
+    """Whether an instance's `__dict__` holds its fields, and nothing that is derived from them."""
+    members = [member for base in cls.__mro__ for member in vars(base).values()]
+    derives = hasattr(cls, "__post_init__") or any(isinstance(member, cached_property) for member in members)
+    return not derives and "__slots__" not in vars(cls)
