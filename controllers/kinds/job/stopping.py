@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.expansion import INSTANCE_FINALIZER
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job import delisting, effects, instances
+from rmctl.controllers.kinds.job import effects, instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import (
     ENDED,
@@ -47,14 +47,13 @@ class LiveInstance(NamedTuple):
     node: str
 
 
-def request_stops(builder: DecisionBuilder, keep: frozenset[str], kill: frozenset[str]) -> DecisionBuilder:
-    """Stop every instance but those to `keep`, and cancel the starts that no agent may have seen.
+def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> DecisionBuilder:
+    """Stop the instances that are not kept, and cancel the starts that no agent may have seen.
 
-    Instances in `kill` were ordered to stop before, and get no more time. Every stop passes here, so this is where one
-    waits until its instance has left the ready lists of other jobs.
+    Instances in `kill` were ordered to stop before, and get no more time. Those in `status.pendingStops` have yet to
+    leave the ready lists of other jobs.
     """
-    builder = delisting.hold_stops(builder, keep)
-    keep |= {stop.instance for stop in builder.status.pending_stops}
+    keep = builder.kept_instances | {stop.instance for stop in builder.status.pending_stops}
     view = builder.view
     stops: list[Effect] = []
     cancel: list[str] = []
@@ -149,8 +148,11 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     if not live:
         return _deleted(builder)
     node = live[0].node
-    cause = _silent_node(builder, live[0]) if view.node(node).silent else ""
-    ready = condition("Ready", False, "Deleting", f"is being deleted: stops on {node}{cause}")
+    progress = f"stops on {node}"
+    if view.node(node).silent:
+        progress += _silent_node(builder, live[0])
+        builder = builder.blocked_by("Deleting", progress)
+    ready = condition("Ready", False, "Deleting", f"is being deleted: {progress}")
     return builder.with_status(phase="stopping", node=node, next_start_at=None).report(
         ready, placed_on=holders[0].node if holders else None, next_pass=_next_check(builder, live)
     )
@@ -169,24 +171,26 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:
     """Ready of a job on a silent or lost node: Unknown. None if the node is heard."""
-    state = builder.view.node(node)
-    if not state.silent:
+    if not builder.view.node(node).silent:
         return None
-    if state.lost:
-        unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
-        message = f"{verb} {node}, which is lost{unfenced}; waits for its return, or for {give_up_node(node)}"
-    else:
-        message = f"{verb} {node}, which has been silent since {utc_time(state.silent_since or builder.now)}"
-    return condition("Ready", None, "NodeSilent", message)
+    return condition("Ready", None, "NodeSilent", f"{verb} {node}, which {describe_silence(builder, instance, node)}")
+
+
+def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
+    """The state of a silent or lost node, as a clause that follows its name."""
+    state = builder.view.node(node)
+    if not state.lost:
+        return f"has been silent since {utc_time(state.silent_since or builder.now)}"
+    unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
+    return f"is lost{unfenced}; waits for its return, or for {give_up_node(node)}"
 
 
 def _silent_node(builder: DecisionBuilder, live: LiveInstance) -> str:
     """The end of a message on an instance that has to stop on a node that does not answer: what it waits for."""
     command = give_up_node(live.node)
-    unfenced = _unfenced(builder, live.instance)
     if builder.view.node(live.node).lost:
-        return f", which is lost{f'; {UNFENCED}' if unfenced else ''}; waits for its return, or for {command}"
-    if builder.job.spec.on_disconnect == "hold" or unfenced:
+        return f", which {describe_silence(builder, *live)}"
+    if builder.job.spec.on_disconnect == "hold" or _unfenced(builder, live.instance):
         return f", which is silent; waits for its return, or for {command}"
     return f", which is silent; waits until the node counts as lost, or for {command}"
 

@@ -6,7 +6,7 @@ its launch is not sent again, and `backoff` decides where they do not go next.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from rmctl.controllers.instance_description import description_of, launch_request
 from rmctl.controllers.kinds.node import backoff
@@ -22,6 +22,7 @@ from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate
 from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE, SoldOut
+from rmctl.resources.values import changed
 
 UNREACHABLE_SECONDS = 60.0
 """How long a launch is retried at a provider that does not respond, unless the provision timeout is shorter."""
@@ -72,7 +73,7 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
         status = _with_problem(status, failure.problem)
     elif not effect.final and (reason := _reason_to_withdraw(node, view, effect, tier, now - status.ordered_at)):
         status = _with_problem(status, reason)
-    return replace(_progress(node, effect, tier, status, now), backoffs=backoffs)
+    return changed(_progress(node, effect, tier, status, now), backoffs=backoffs)
 
 
 def _begin(node: Node, view: LaunchView, status: MachineStatus) -> Launch:

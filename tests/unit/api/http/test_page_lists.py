@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages import lists, search
-from rmctl.api.http.pages.index import Index
 from rmctl.api.http.pages.lists import Listed, listed, wanted
 from rmctl.api.http.pages.overview import overview
-from rmctl.api.http.pages.parts.causes import causes, headline, plural
+from rmctl.api.http.pages.parts.causes import causes, headline
 from rmctl.api.http.problems import Problem
+from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.names import Ref
@@ -26,7 +26,7 @@ from rmctl.store import resources
 from rmctl.store.store import Store
 from tests.support.builders import a_pool
 from tests.support.fake_environment import Clocked
-from tests.support.page_fleet import fill, put
+from tests.support.page_fleet import EXIT, NO_GPU, fill, put
 
 JOBS, NODES = 10_000, 300
 JOB = BY_NAME["job"]
@@ -36,7 +36,7 @@ JOB = BY_NAME["job"]
 def fleet(tmp_path_factory) -> Iterator[Any]:
     with closing(Store.open(tmp_path_factory.mktemp("pages"), Clocked(), WATCHES, synchronous="OFF")) as store:
         fill(store.write, JOBS, NODES)
-        yield SimpleNamespace(store=store, index=Index())
+        yield SimpleNamespace(store=store, index=StatusIndex())
 
 
 def ask(fleet: Any, **query: str) -> Listed:
@@ -116,18 +116,12 @@ def test_jobs_that_wait_for_one_reason_are_one_cause(fleet):
         lines = fleet.index.read(tx)
         found = causes(lines, tx.now)
     assert [(cause.title, cause.detail, cause.number) for cause in found] == [
-        ("14 jobs wait for a place", "no node of pool encode has a whole GPU free", 14),
-        ("2 jobs: exit 2 after 3s", "manifest.yaml: no such file", 2),
+        ("14 jobs wait for a place", NO_GPU, 14),
+        ("2 jobs keep crashing", EXIT, 2),
     ]
     assert headline(found) == "14 jobs wait for a place, and 2 more resources need attention."
     query = dict(part.split("=", 1) for part in found[0].href.partition("?")[2].split("&"))
     assert query["state"] == "NoFit"
-
-
-def test_clauses_agree_with_their_number():
-    assert plural("has lost its node") == "have lost their node"
-    assert plural("waits, as asked") == "wait, as asked"
-    assert plural("exit 2") == "exit 2"
 
 
 def test_a_refreshed_overview_reads_no_row_of_a_job(fleet):
@@ -181,7 +175,7 @@ class Read(list[Any]):
 
 def test_the_index_follows_the_store(tmp_path):
     with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
-        index, ref = Index(), Ref("pool", "p")
+        index, ref = StatusIndex(), Ref("pool", "p")
 
         def seen() -> dict[str, str]:
             with store.read() as tx:
@@ -206,13 +200,13 @@ def test_an_index_that_has_followed_equals_a_new_one(tmp_path):
             resources.request_deletion(tx, found)
 
     with closing(Store.open(tmp_path, Clocked(), WATCHES, synchronous="OFF")) as store:
-        index, random = Index(), Random(1)
+        index, random = StatusIndex(), Random(1)
         for _ in range(60):
             for _ in range(random.randint(1, 3)):
                 ref = Ref("template", random.choice("abc"), random.choice(("blue", "red")))
                 store.write(partial(change, ref=ref, ready=random.random() < 0.4))
             with store.read() as tx:
-                assert index.read(tx) == Index().read(tx)
+                assert index.read(tx) == StatusIndex().read(tx)
 
 
 def test_a_damaged_row_is_named_and_not_listed(tmp_path):
@@ -221,5 +215,5 @@ def test_a_damaged_row_is_named_and_not_listed(tmp_path):
         with sqlite3.connect(tmp_path / "state.db") as raw:
             raw.execute("UPDATE resources SET spec = '{}'")
         with store.read() as tx:
-            found = Index().read(tx)
-        assert (found.corrupt, len(found)) == ((Ref("pool", "p"),), 0)
+            found = StatusIndex().read(tx)
+        assert (list(found.corrupt.values()), len(found)) == ([Ref("pool", "p")], 0)

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.explain.why import Reasons, why
+from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.presenters.report import Report
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.drain import DrainedJob
@@ -57,9 +58,9 @@ class Moved:
         self.put(MIGRATION, {"job": "b/primary/web", "reason": "new disk"}, ready, **fields)
         self.put(JOB, {}, condition("Ready", True, "Moving", "runs on node-a, and moves"), migration=MIGRATION.name)
 
-    def why(self, ref: Ref) -> Reasons:
+    def why(self, ref: Ref) -> Report:
         with self.store.read() as tx:
-            return why(tx, resources.get(tx, ref), None)
+            return build_report(tx, resources.get(tx, ref))
 
 
 @pytest.fixture
@@ -69,7 +70,7 @@ def moved(tmp_path: Path) -> Iterator[Moved]:
     found.store.close()
 
 
-def sections(reasons: Reasons) -> dict[str, Any]:
+def sections(reasons: Report) -> dict[str, Any]:
     return {section.title: section.rows for section in reasons.sections}
 
 
@@ -129,7 +130,7 @@ def test_a_failed_move_has_the_last_output_of_the_new_instance(moved: Moved) -> 
     moved.move("pending", "aborted", outcome="aborted", reason="the new instance ended", target_key="primary@3f9c1e2a")
     found = moved.why(MIGRATION)
     assert found.sentence.endswith("did not move b/primary/web, which stayed on node-a: the new instance ended.")
-    assert sections(found)["Last output of attempt 2"] == ("| no licence",)
+    assert sections(found)["Last output of attempt 2"] == ("no licence",)
     assert found.steps == ("rmctl why job/b/primary/web", "rmctl migrate b/primary/web")
 
 
