@@ -328,11 +328,6 @@ def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
     return finished
 
 
-def cancel(tx: Tx, claim: EffectClaim) -> EffectRecord:
-    """Reject an effect that did not happen and is no longer wanted."""
-    return answer(tx, claim, Rejected(UNWANTED, code="cancelled"))
-
-
 def release(tx: Tx, claim: EffectClaim, delay: float) -> None:
     """Give up a claim without an answer. The effect is due again after `delay` seconds."""
     _finish(tx, claim, {"available_at": tx.now + delay})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import socket
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -36,7 +35,7 @@ def forge(
     """Run a fake of GitHub's REST API on this machine until Ctrl-C."""
     import uvicorn
 
-    from rmctl.api.fake_github import FakeGitHub, Pull
+    from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 
     host, colon, port = listen.rpartition(":")
     if not colon or not port.isdecimal() or host not in ("127.0.0.1", "localhost"):
@@ -110,5 +109,8 @@ def demo(
 
     With --cloud, start a server and a local EC2, whose machines are agents on this machine.
     """
-    code = import_module(f"rmctl.cli.demo.{'cloud' if cloud else 'run'}").run(once=once, data=data)
-    return code if isinstance(code, int) else 0
+    if cloud:
+        from rmctl.cli.demo.cloud import run
+    else:
+        from rmctl.cli.demo.run import run
+    return run(once=once, data=data)
