@@ -134,18 +134,11 @@ def transaction(tx, seed, runs):
 
 
 def content(store):
-    """Without the count of wakes: a key that is woken in memory gets its row once.
-
-    Also without the server that claimed an effect, since only a shared store has server ids.
-    """
+    """Without the columns that depend on the connection or the server, and not on the writes."""
+    incidental = {tables.queue.c.sequence, tables.effects.c.server}
     with store.read() as tx:
         return {
-            table.name: sorted(
-                tx.execute(
-                    select(*(one for one in table.c if one.name != "wakes" and one is not tables.effects.c.server))
-                ).all(),
-                key=str,
-            )
+            table.name: sorted(tx.execute(select(*(one for one in table.c if one not in incidental))).all(), key=str)
             for table in tables.metadata.sorted_tables
             if table.name not in ("meta", "commits", "servers")
         }

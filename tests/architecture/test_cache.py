@@ -1,0 +1,34 @@
+"""Store functions reach the writer's cache only through CachedTable and CachedResources."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+
+from rmctl.store.db.statements import Statement
+from tests.architecture.tree import PACKAGES, modules, shown
+
+DIRECT_ACCESS = re.compile(r"\b(tx|part|draft)\.cache\b|\bdb\.cache import|\bdb import .*\bcache\b")
+INSIDERS = {
+    "store/cluster/writer.py",  # a Writer, which owns a cache
+    "store/draft.py",  # a Tx, which owns a cache
+    "store/maintenance/memory_audit.py",  # compares the cache with the database
+}
+
+
+def test_only_store_db_touches_the_cache() -> None:
+    touching = {shown(path) for path in modules(*PACKAGES) if DIRECT_ACCESS.search(path.read_text(encoding="utf-8"))}
+    assert {path for path in touching if not path.startswith("store/db/")} == INSIDERS
+
+
+def test_only_cached_resources_prepares_writes_to_resources_and_labels() -> None:
+    """Tx.write leaves it to that module to update the cache after these statements."""
+    names = (f"rmctl.{shown(path).removesuffix('.py').replace('/', '.')}" for path in modules("store"))
+    writers = {
+        name
+        for name in names
+        if not name.endswith("__init__")
+        for value in vars(import_module(name)).values()
+        if isinstance(value, Statement) and value.table in ("resources", "labels")
+    }
+    assert writers == {"rmctl.store.db.cached_resources"}
