@@ -22,7 +22,6 @@ from rmctl.resources.names import Ref
 from rmctl.resources.wire import to_wire
 from rmctl.store import changes, queue, resources
 from rmctl.store.db import tables
-from rmctl.store.db.tables import metadata as schema
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import BeingDeleted, ClaimLost, Conflict
 from rmctl.store.queue import LEASE_SECONDS, Claim, Lease
@@ -90,7 +89,7 @@ class QueueAndResources(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        used = [table for table in reversed(schema.sorted_tables) if table is not tables.commits]
+        used = [table for table in reversed(tables.metadata.sorted_tables) if table is not tables.commits]
         write(lambda tx: [tx.write(delete(table)) for table in used])
         CLOCK.time = 1_000.0
         self.known: dict[Ref, Known] = {}

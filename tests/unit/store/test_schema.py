@@ -142,7 +142,7 @@ def test_an_older_program_refuses_a_file_whose_log_is_not_yet_merged_and_changes
     data: Path, newer: Path, clock: Clocked
 ) -> None:
     run(OPEN, data, newer)
-    leave = FILL.replace("Threads())", "Threads(), migrations=Path(sys.argv[2]))").replace('"a", "b", "c"', '"d"')
+    leave = FILL.replace("WATCHES)", "WATCHES, migrations=Path(sys.argv[2]))").replace('"a", "b", "c"', '"d"')
     assert run(leave, data, newer).returncode == -9
     files = [data / "state.db", data / "state.db-wal"]
     before = [path.read_bytes() for path in files]

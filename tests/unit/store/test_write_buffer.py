@@ -134,11 +134,14 @@ def transaction(tx, seed, runs):
 
 
 def content(store):
-    """Without the columns that depend on the connection or the server, and not on the writes."""
-    incidental = {tables.queue.c.sequence, tables.effects.c.server}
+    """Without the columns that depend on the connection: the order of its enqueues, and the id of its server."""
+    ignored = {tables.queue.c.sequence, tables.effects.c.server}
     with store.read() as tx:
         return {
-            table.name: sorted(tx.execute(select(*(one for one in table.c if one not in incidental))).all(), key=str)
+            table.name: sorted(
+                tx.execute(select(*(column for column in table.c if column not in ignored))).all(),
+                key=str,
+            )
             for table in tables.metadata.sorted_tables
             if table.name not in ("meta", "commits", "servers")
         }
