@@ -6,7 +6,6 @@ them when an instance has ended, and `report` completes the status.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, Literal
 
 from rmctl.controllers.expansion import run_fingerprint
@@ -24,6 +23,7 @@ from rmctl.resources.kinds.job import Clock, Job, JobSpec, JobStatus, Run, Verdi
 from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
+from rmctl.resources.values import changed
 
 KEPT_RUNS = 10
 WRONG_CLOCK_SECONDS = 86_400.0
@@ -91,7 +91,7 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     if status.verdict is None and run.failures <= limit and builder.job.spec.active:
         return builder
     events = tuple(event for event in builder.events if event.type != "JobDropped")
-    return _closed(replace(builder, events=events), "failed", run.detail)
+    return _closed(changed(builder, events=events), "failed", run.detail)
 
 
 def _without_clock(builder: DecisionBuilder, *, goes: bool) -> DecisionBuilder:

@@ -10,7 +10,7 @@ stop their old instances only after it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Request, Urgency
 from rmctl.controllers.kinds.job import permits
@@ -22,6 +22,7 @@ from rmctl.placement import PoolPolicy, plan
 from rmctl.resources.kinds.job import Move, MovePhase
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)
@@ -54,7 +55,7 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
     with view.fleet.without((*(claim.id for claim in builder.ended_claims), *claims)) as fleet:
         excluded = {**builder.facts.excluded, **reasons}
         request = placement_request(builder.job, builder.status, view, fleet, excluded, now=builder.now)
-        found = plan(replace(request, second_chance=frozenset()), fleet, policy)
+        found = plan(changed(request, second_chance=frozenset()), fleet, policy)
     return Departure(reasons, claims) if found.placed else Departure()
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, are_planned
+from rmctl.resources.values import changed
 
 TIER_BUDGET_FRACTION = 0.2
 """Of the provision timeout: how much time a tier's failures may take before it is skipped."""
@@ -90,7 +91,7 @@ def after(
         SoldOut(node.spec.pool, tier.name, instance_type, place, until, failure.message, failure.code)
         for instance_type, place in _affected(rule.scope, node, pool, tier, supply)
     )
-    entries = _merged(supply.sold_out, (replace(first, wasted_seconds=seconds), *others))
+    entries = _merged(supply.sold_out, (changed(first, wasted_seconds=seconds), *others))
     entries = _merged(entries, tuple(_skipped_tiers(pool, entries, now)))
     return tuple(entry for entry in entries if entry not in supply.sold_out)
 
@@ -98,7 +99,7 @@ def after(
 def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[SoldOut, ...]:
     """Keep the tier closed while the search for an abandoned launch fails too. Each new launch would strand a node."""
     return tuple(
-        replace(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
+        changed(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
         for entry in supply.sold_out
         if (entry.tier, entry.code) == (node.spec.tier, UNREACHABLE)
         and entry.until < now + UNREACHABLE_RENEWAL_SECONDS / 2

@@ -39,7 +39,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 Step = Callable[[DecisionBuilder], DecisionBuilder]
 

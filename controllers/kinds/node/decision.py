@@ -15,7 +15,7 @@ from rmctl.resources.kinds.node import Node, NodeStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
-from rmctl.store.resource_rows import changed
+from rmctl.resources.values import changed
 
 CONDITIONS = ("Ready", "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained")
 """In the order in which the status lists them."""
