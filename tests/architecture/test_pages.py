@@ -102,3 +102,10 @@ def test_every_field_is_told(page: str, model: type[BaseModel]) -> None:
     words = set(re.findall(r"[A-Za-z]+", " ".join(re.findall(r"`([^`\n]+)`", told))))
     fields = {field.alias or name for name, field in model.model_fields.items()}
     assert fields - words == set()
+
+
+def test_every_decision_record_has_a_status_that_links_to_any_successor() -> None:
+    status = re.compile(r"Status: (accepted|(accepted; \[\d+\]\(.+\) supersedes|superseded by \[\d+\]\().+)")
+    records = sorted((ROOT / "docs" / "adr").glob("0*.md"))
+    lacking = [path.name for path in records if not status.fullmatch(path.read_text(encoding="utf-8").splitlines()[2])]
+    assert (len(records) > 40, lacking) == (True, [])

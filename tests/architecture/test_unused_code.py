@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+from rmctl.api.http.presenters.registry import PRESENTERS
 from rmctl.cli.command_table import VERBS
 from tests.architecture.tree import PACKAGES, ROOT, files, modules, shown
 
@@ -31,6 +32,7 @@ def test_every_definition_is_used_by_the_source() -> None:
     """Top-level names are resolved through imports. A method counts as used if any attribute has its name."""
     templates = (path.read_text(encoding="utf-8") for path in files(ROOT / "api") if path.suffix == ".html")
     used = {f"{verb.module}.{verb.attribute}" for verb in VERBS.values()}
+    used.update(f"{presenter.__module__}.{presenter.__name__}" for presenter in PRESENTERS.values())
     used.update(attribute for template in templates for attribute in re.findall(r"\.\w+", template))
     defined: dict[str, str] = {}
     for path in modules(*PACKAGES):

@@ -1,4 +1,4 @@
-"""A kind is two files and a line in each registry: added to a copy of the tree, the server reconciles and serves it."""
+"""A kind that is added to a copy of the tree as CONTRIBUTING.md says is reconciled and served like any other."""
 
 from __future__ import annotations
 
@@ -91,7 +91,8 @@ class LeasePresenter(Presenter[Lease]):
     def facts(self):
         yield Fact("Holder", self.resource.spec.holder)
 '''
-KIND_LINE = '    Kind("lease", "leases", Lease, LeaseSpec, LeaseStatus, ("ls",), order=80),\n'
+NAME_LINE = '    KindName("lease", "leases", ("ls",), order=80),\n'
+KIND_LINE = '    Kind.of("lease", Lease, LeaseSpec, LeaseStatus),\n'
 CONTROLLER_LINE = "    LeaseController(),\n"
 LEASE = {
     "apiVersion": "rmctl/v1",
@@ -120,6 +121,8 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (folder / "resources" / "kinds" / "lease.py").write_text(MODEL)
     (folder / "controllers" / "kinds" / "lease.py").write_text(CONTROLLER)
     (folder / "api" / "http" / "presenters" / "lease.py").write_text(PRESENTER)
+    names = folder / "resources" / "names.py"
+    names.write_text(names.read_text().replace("BUILT_IN_KINDS = (\n", f"BUILT_IN_KINDS = (\n{NAME_LINE}"))
     changes = [
         with_lines(
             folder / "resources" / "registry.py",

@@ -171,7 +171,7 @@ class Scheduler:
             raise greenlet.GreenletExit
         if self.forbidden or self.held:
             self._illegal_yield = AssertionError(
-                "a task yielded inside a transaction or while it held the planning lock"
+                "a task yielded inside a transaction or while it held the fleet view's lock"
             )
             raise self._illegal_yield
         self.hub.switch()
