@@ -12,6 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.resource import Kept, Spec, Status
+from rmctl.resources.values import changed
 from rmctl.store import changes, events, queue, referrers
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as effects_table
@@ -26,7 +27,6 @@ from rmctl.store.resource_rows import (
     AnyResource,
     Texts,
     change_of,
-    changed,
     initial_status,
     parse_status,
     status_text,
@@ -139,7 +139,6 @@ def create(
     events.add_new(tx, ref, new.uid, Event("ResourceCreated", "created"))
     _run_watches(tx, new, None)
     tx.notify(ResourceWritten(new))
-    queue.expect_new(tx, ref)
     queue.enqueue_applied(tx, ref)
     return new
 
@@ -185,8 +184,6 @@ def replace(
 def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
     """Do the rest of `create` or `replace`, for a resource without an owner whose rows were replayed from a draft."""
     RESOURCES.adopt(tx, stored, old)
-    if old is None:
-        queue.expect_new(tx, stored.ref)
     _run_watches(tx, stored, old)
     tx.notify(ResourceWritten(stored, old))
     queue.enqueue_applied(tx, stored.ref)
