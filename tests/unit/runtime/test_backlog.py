@@ -27,7 +27,7 @@ class FullPool(OneThread):
     """One node with SLOTS vCPU, all taken by claims that a test releases."""
 
     def __init__(self, directory):
-        super().__init__(directory, nodes=1, vcpu=SLOTS)
+        super().__init__(directory, nodes=1, vcpu=SLOTS, together=256)
         self.claims = [f"claim-{number}" for number in range(SLOTS)]
         taken = [Allocation(name, name, OTHER, name, "default", "node-0", 1000) for name in self.claims]
         self.store.write(lambda tx: [ledger.reserve(tx, allocation) for allocation in taken])
