@@ -116,11 +116,6 @@ class EffectWorkers:
         if self._task is not None:
             self._task.join(2 * timeout)
 
-    def run(self, claim: EffectClaim) -> None:
-        """Try one effect once, and store the outcome."""
-        self._try_all([claim])
-        self._store_all(self._take_answered())
-
     def _take(self, tx: Tx, limit: int) -> Sequence[EffectClaim]:
         if pauses.find_hold(tx) is not None:
             return ()

@@ -40,6 +40,7 @@ from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.cloud_sites import Ec2, OciSite, Site
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
+from tests.support.effect_workers import try_effect
 
 BUNDLE, JOB = Ref("bundle", "b", "default"), Ref("job", "b.primary.web", "default")
 ZONES = {"aws": ("eu-central-1a", "eu-central-1b", "eu-central-1c"), "oci": ("AD-1", "AD-2", "AD-3")}
@@ -192,7 +193,7 @@ class CascadeStage:
         busy = False
         for provider, workers in zip((self.kind, effects.AGENTS), self._manager.effects, strict=True):
             for claim in self.store.write(partial(effects.claim, provider=provider, limit=100, token=self.clock.token)):
-                workers.run(claim)
+                try_effect(workers, claim)
                 busy = True
         return busy
 

@@ -28,6 +28,7 @@ from rmctl.store.store import Store
 from tests.simulation.cloud import CloudWorld, SimulatedCloud
 from tests.support.builders import POOL, a_pool
 from tests.support.cloud_sites import Ec2, OciSite, Site, served
+from tests.support.effect_workers import try_effect
 from tests.support.fake_environment import Clocked
 
 NODE = Ref("node", "m1")
@@ -106,7 +107,7 @@ class Stage:
         """One attempt at every effect that is due."""
         take = lambda tx: effects.claim(tx, self.provider, limit=100, token=self.clock.token)
         for claim in self.store.write(take):
-            self._workers.run(claim)
+            try_effect(self._workers, claim)
 
     def found(self, key: str = "run/1") -> EffectRecord:
         with self.store.read() as tx:

@@ -42,6 +42,7 @@ from tests.simulation.cloud import Made
 from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, Ticking, join_token
+from tests.support.effect_workers import try_effect
 
 BOOT_SECONDS = 10
 ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
@@ -265,7 +266,7 @@ class ElasticFleet:
                 for claim in self.store.write(
                     partial(effects.claim, provider=provider, limit=9, token=self.clock.token)
                 ):
-                    workers.run(claim)
+                    try_effect(workers, claim)
                     attempts += 1
             if not attempts and reconciles == self.manager.passes.ran:
                 return

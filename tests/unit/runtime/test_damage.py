@@ -26,6 +26,7 @@ from rmctl.store.db.tables import effects as effect_table
 from rmctl.store.db.tables import resources as table
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.effect_workers import try_effect
 from tests.support.fake_environment import Clocked
 
 READY = PoolStatus(conditions=(condition("Ready", True, "HasCapacity"),))
@@ -132,7 +133,7 @@ def test_an_effect_whose_owner_cannot_be_read_is_left_alone_until_it_can(house: 
 
     def attempt() -> tuple[str, list[str]]:
         (held,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
-        workers.run(held)
+        try_effect(workers, held)
         with house.store.read() as tx:
             return effects.find(tx, made.uid, START.key).state, driver.calls
 
@@ -156,7 +157,7 @@ def test_an_effect_that_asks_for_something_else_than_it_was_recorded_with_is_nev
     house.store.write(lambda tx: effects.record(tx, made, START))
     house.store.write(lambda tx: tx.write(effect_table.update().values(request=request_)))
     (held,) = house.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=house.clock.token))
-    workers.run(held)
+    try_effect(workers, held)
     with house.store.read() as tx:
         found = effects.find(tx, made.uid, START.key)
     assert (driver.calls, found.state, found.code) == ([], "rejected", "DAMAGED")

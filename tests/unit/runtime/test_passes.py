@@ -33,6 +33,7 @@ from rmctl.store.capacity import ledger
 from rmctl.store.errors import ClaimLost, Conflict
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
+from tests.support.effect_workers import try_effect
 from tests.support.fake_environment import Clocked, Standing
 from tests.support.queue_keys import lease_due, reconcile_next, take_due
 
@@ -117,7 +118,7 @@ def run(world) -> None:
 def attempt(world) -> None:
     """One attempt at the due effect."""
     (held,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
-    world.workers.run(held)
+    try_effect(world.workers, held)
 
 
 def pool(world):
@@ -477,9 +478,10 @@ def test_an_observation_holds_no_snapshot_while_it_waits_for_its_provider(world)
     world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
     world.clock.time += effects.LEASE_SECONDS
     (held,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
-    EffectWorkers(
+    workers = EffectWorkers(
         world.store, FleetDomain(world.fleet, world.clock), world.clock, Slow(world.store), started_at=1000.0
-    ).run(held)
+    )
+    try_effect(workers, held)
     assert (effect(world).state, effect(world).error) == ("applied", None)
 
 
@@ -507,7 +509,7 @@ def test_an_effect_that_ends_after_its_claim_was_lost_is_looked_for_by_the_next_
     run(world)
     (late,) = world.store.write(lambda tx: effects.claim(tx, "agents", limit=1, token=world.clock.token))
     world.clock.time += effects.LEASE_SECONDS
-    world.workers.run(late)
+    try_effect(world.workers, late)
     assert (effect(world).state, effect(world).external_ref) == ("pending", None)
     world.driver.observed = Applied("i-1")
     attempt(world)
@@ -525,9 +527,9 @@ def test_independent_effects_of_one_decision_have_a_record_each(world) -> None:
     world.controller.decision = lambda _r, _f: Decision(READY, effects=(START, other))
     run(world)
     first, second = world.store.write(lambda tx: effects.claim(tx, "agents", limit=2, token=world.clock.token))
-    world.workers.run(first)
+    try_effect(world.workers, first)
     world.driver.applied = Deferred("throttled", 9.0)
-    world.workers.run(second)
+    try_effect(world.workers, second)
     with world.store.read() as tx:
         told = {record.key: (record.state, record.attempts) for record in effects.list_of(tx, pool(world).uid)}
     assert told == {"start/1/1": ("applied", 1), "start/1/2": ("pending", 1)}

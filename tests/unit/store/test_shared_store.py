@@ -31,6 +31,7 @@ from rmctl.store.notifications import ResourceWritten, RunDue
 from rmctl.store.store import notes_of
 from tests.support import postgres
 from tests.support.builders import a_pool
+from tests.support.effect_workers import try_effect
 from tests.support.fake_environment import Clocked
 from tests.support.queue_keys import lease_due
 from tests.support.waiting import until
@@ -211,7 +212,8 @@ def test_a_server_that_wakes_after_its_lease_calls_no_driver_and_stores_no_pass(
     (key,) = a.write(lambda tx: lease_due(tx, limit=1))
     outlive(other, clock)
     sleeper.renew()
-    EffectWorkers(a, FleetDomain(Fleet(a), clock), clock, Driver(), started_at=0, membership=sleeper).run(old)
+    workers = EffectWorkers(a, FleetDomain(Fleet(a), clock), clock, Driver(), started_at=0, membership=sleeper)
+    try_effect(workers, old)
     with pytest.raises(ClaimLost):
         a.write(lambda tx: queue.settle(tx, key))
     assert (calls, len(claim(b, clock)), b.write(lambda tx: nodes.facts(tx, "box").connected)) == ([], 1, False)
