@@ -131,9 +131,10 @@ class Cause(NamedTuple):
     field: str
     message: str
     document: int | None = None
+    reason: str = ""
 
     def __str__(self) -> str:
-        bare = not self.field or self.message.startswith(("unknown field ", f"{self.field}: "))
+        bare = not self.field or self.reason == "FieldValueUnknown"
         return self.message if bare else f"{self.field}: {self.message}"
 
 

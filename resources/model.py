@@ -127,6 +127,7 @@ class Finding(NamedTuple):
     value: Any
     message: str
     code: str = ""
+    missing: bool = False
 
 
 class BrokenRule(NamedTuple):
@@ -135,3 +136,12 @@ class BrokenRule(NamedTuple):
     field: str
     words: str
     code: str = ""
+    missing: bool = False
+
+
+class InvalidField(ValueError):
+    """Raised by a validator to blame a field below the value that it checks, such as `jobs[0].coLocateWith`."""
+
+    def __init__(self, field: str, message: str) -> None:
+        super().__init__(f"{field}: {message}")
+        self.field, self.message = field, message

@@ -11,6 +11,7 @@ from decimal import Decimal
 from typing import Any, Literal
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.model import InvalidField
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Gte", "Lt", "Lte"]
 Scalar = str | int | float | bool
@@ -130,9 +131,9 @@ def from_document(document: object) -> Selector:
         raise ValueError("expected {matchExpressions: [{key, op, values}]} or its shorthand")
     listed = document["matchExpressions"]
     if not isinstance(listed, list | tuple):
-        raise ValueError("matchExpressions: expected a list")
+        raise InvalidField("matchExpressions", "expected a list")
     if len(listed) > MAX_EXPRESSIONS:
-        raise ValueError(f"matchExpressions: at most {MAX_EXPRESSIONS} expressions")
+        raise InvalidField("matchExpressions", f"at most {MAX_EXPRESSIONS} expressions")
     return Selector(tuple(_expression(one, f"matchExpressions[{at}]") for at, one in enumerate(listed)))
 
 
@@ -169,18 +170,18 @@ def formatted(selector: Selector) -> str:
 
 def _expression(document: object, where: str) -> Expression:
     if not isinstance(document, Mapping) or not {"key", "op"} <= set(document) <= {"key", "op", "values"}:
-        raise ValueError(f"{where}: expected key, op and values")
+        raise InvalidField(where, "expected key, op and values")
     key, operator, values = document["key"], document["op"], document.get("values", ())
     if not isinstance(key, str):
-        raise ValueError(f"{where}.key: expected text")
+        raise InvalidField(f"{where}.key", "expected text")
     if operator not in OPERATORS:
-        raise ValueError(f'{where}.op: "{operator}" is not one of {", ".join(OPERATORS)}')
+        raise InvalidField(f"{where}.op", f'"{operator}" is not one of {", ".join(OPERATORS)}')
     if not isinstance(values, list | tuple):
-        raise ValueError(f"{where}.values: expected a list")
+        raise InvalidField(f"{where}.values", "expected a list")
     try:
         return valid_expression(key, operator, values)
     except ValueError as error:
-        raise ValueError(f"{where}: {error}") from None
+        raise InvalidField(where, str(error)) from None
 
 
 def _as_number(value: Any) -> int | float:

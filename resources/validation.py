@@ -13,7 +13,7 @@ from pydantic_core import ErrorDetails
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import step
-from rmctl.resources.model import BrokenRule, quoted, spelled
+from rmctl.resources.model import InvalidField, quoted, spelled
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.resource import Spec
 
@@ -28,6 +28,7 @@ SYNONYMS = {
 }
 """The fields that other tools call by another name."""
 FIELD = re.compile(r"[a-z][A-Za-z0-9_]*")
+FIELD_PREFIX = re.compile(r"([a-z][A-Za-z0-9.\[\]]*): ")
 SCALARS = ("int", "str", "float", "bool")
 """The names that pydantic gives to types in a union, where they could be names of fields."""
 
@@ -42,6 +43,11 @@ class FieldError:
     unknown: bool = False
     code: str = ""
     """A stable code for programs, if the error has one."""
+    missing: bool = False
+
+    @property
+    def reason(self) -> str:
+        return "FieldValueUnknown" if self.unknown else "FieldValueRequired" if self.missing else "FieldValueInvalid"
 
     def __str__(self) -> str:
         return self.message if self.unknown else f"{self.path}: {self.message}" if self.path else self.message
@@ -62,7 +68,8 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
     """
     if not isinstance(document, dict):
         raise Invalid([FieldError(path, f"expected an object, got {spelled(document)}")])
-    rules = [FieldError(f"{path}.{rule.field}", rule.words, code=rule.code) for rule in _broken_rules(model, document)]
+    broken = model.broken_rules(document) if issubclass(model, Spec) else ()
+    rules = [FieldError(f"{path}.{rule.field}", rule.words, code=rule.code, missing=rule.missing) for rule in broken]
     try:
         parsed = model.model_validate(document, by_name=by_name)
     except ValidationError as error:
@@ -70,10 +77,6 @@ def parse(model: type[M], document: object, *, path: str = "spec", by_name: bool
     if rules:
         raise Invalid(rules)
     return parsed
-
-
-def _broken_rules(model: type[BaseModel], document: Document) -> Iterable[BrokenRule]:
-    return model.broken_rules(document) if issubclass(model, Spec) else ()
 
 
 def _field_errors(
@@ -156,11 +159,11 @@ def _field_error(model: type[BaseModel], error: ErrorDetails, fields: Sequence[i
         case "extra_forbidden":
             return _unknown_field(model, fields, where)
         case "missing":
-            return FieldError(where, "required")
+            return FieldError(where, "required", missing=True)
         case "literal_error":
             return _choice_error(where, value, str(context["expected"]))
         case "value_error":
-            return _rule_error(where, str(context["error"]), value)
+            return _rule_error(model, where, context["error"], value)
         case kind if kind in _EXPECTED:
             return _type_error(where, _EXPECTED[kind], value)
         case kind if kind in _LIMITS:
@@ -236,11 +239,13 @@ def _limit_code(where: str, kind: str) -> str:
     return "emptyPoolName" if kind == "string_too_short" and where.endswith(("spec.pool", "Policy.pool")) else ""
 
 
-def _rule_error(where: str, text: str, value: object) -> FieldError:
-    """The error of a model's own rule, which may begin with a field: `jobs[0].coLocateWith: no job …`."""
-    head, colon, rest = text.partition(": ")
-    if colon and head.replace("[", "").replace("]", "").replace(".", "").isalnum() and head[0].islower():
-        return FieldError(f"{where}.{head}", rest)
+def _rule_error(model: type[BaseModel], where: str, error: Exception, value: object) -> FieldError:
+    """The error of a model's validator. That of a custom kind names a field by starting its text with `FIELD: `."""
+    if isinstance(error, InvalidField):
+        return FieldError(f"{where}.{error.field}", error.message)
+    text = str(error)
+    if not model.__module__.startswith(f"{__package__}.") and (prefix := FIELD_PREFIX.match(text)):
+        return FieldError(f"{where}.{prefix[1]}", text[prefix.end() :])
     named = text == LABEL_RULE and isinstance(value, str)
     return FieldError(where, f"{text}, got {quoted(value)}" if named else text)
 

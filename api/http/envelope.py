@@ -120,11 +120,11 @@ def resource_version(value: object, errors: list[FieldError]) -> int | None:
 def _kind(document: Mapping[str, Any], expected: Kind | None, errors: list[FieldError]) -> Kind | None:
     version, word = document.get("apiVersion"), document.get("kind")
     if version is None:
-        errors.append(FieldError("apiVersion", "required", f"apiVersion: {API_VERSION}"))
+        errors.append(FieldError("apiVersion", "required", f"apiVersion: {API_VERSION}", missing=True))
     elif version != API_VERSION:
         errors.append(FieldError("apiVersion", f"expected {API_VERSION}, got {quoted(version)}"))
     if word is None:
-        errors.append(FieldError("kind", "required"))
+        errors.append(FieldError("kind", "required", missing=True))
         return expected
     found = kind_of_document(word, expected) if isinstance(word, str) else None
     if found is None:
@@ -156,7 +156,7 @@ def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, 
     if name in (None, ""):
         if expected is None:
             empty = name == "" and kind is not None and kind.name == "pool"
-            errors.append(FieldError("metadata.name", "required", code="emptyPoolName" if empty else ""))
+            errors.append(FieldError("metadata.name", "required", missing=True, code="emptyPoolName" if empty else ""))
         return expected or ""
     if not isinstance(name, str):
         errors.append(FieldError("metadata.name", f"expected text, got {spelled(name)}"))
@@ -191,7 +191,7 @@ def _custom_name(metadata: Mapping[str, Any], expected: str | None, errors: list
             errors.append(FieldError(f"metadata.{part}", f'expected "{expected}" as in the path, got "{wire}"'))
         return wire
     if expected is None:
-        errors.append(FieldError("metadata.name", "required"))
+        errors.append(FieldError("metadata.name", "required", missing=True))
     return expected or ""
 
 

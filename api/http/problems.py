@@ -139,7 +139,7 @@ def expired(reason: str = "is too old") -> Problem:
 
 def invalid(errors: Sequence[FieldError], ref: Ref | None = None, *, document: int | None = None) -> Problem:
     """One problem for all field errors of a document."""
-    causes = [cause_of(error, document) for error in errors]
+    causes = [Cause(error.message, error.path, error.reason, error.hint, document, error.code) for error in errors]
     text = "; ".join(map(str, errors))
     return Problem(
         422,
@@ -149,15 +149,6 @@ def invalid(errors: Sequence[FieldError], ref: Ref | None = None, *, document: i
         causes=causes,
         hint=next((error.hint for error in errors if error.hint), ""),
     )
-
-
-def cause_of(error: FieldError, document: int | None = None) -> Cause:
-    reason = "FieldValueInvalid"
-    if error.unknown:
-        reason = "FieldValueUnknown"
-    elif error.message.startswith("required"):
-        reason = "FieldValueRequired"
-    return Cause(error.message, error.path, reason, error.hint, document, error.code)
 
 
 def translate(error: Exception, ref: Ref | None = None) -> Problem | None:

@@ -363,8 +363,8 @@ def refusal(code: int, status: dict[str, Any]) -> ServerRefused:
     """The error in a Status object."""
     details = status.get("details") or {}
     causes = [
-        Cause(str(cause.get("field") or ""), str(cause.get("message") or ""), cause.get("document"))
-        for cause in details.get("causes") or ()
+        Cause(str(c.get("field") or ""), str(c.get("message") or ""), c.get("document"), c.get("reason", ""))
+        for c in details.get("causes") or ()
     ]
     message = str(status.get("message") or f"the server answered {code}")
     return ServerRefused(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))

@@ -17,7 +17,7 @@ from rmctl.cli.client.patching import MANAGER, patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs, nodes
 from rmctl.cli.client.watching import Deadline, Topic, watch
-from rmctl.cli.errors import INTERRUPTED, Cause, NoPlace, ServerRefused, Stalled, UsageProblem
+from rmctl.cli.errors import INTERRUPTED, NoPlace, ServerRefused, Stalled, UsageProblem
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, safe, say
 from rmctl.cli.typer_app import SETTINGS
@@ -96,7 +96,7 @@ def _create(session: Session, spec: dict[str, Any]) -> Target:
             "POST", paths.collection(MIGRATION, session.project), document, query={"fieldManager": MANAGER}
         )
     except ServerRefused as refused:
-        refused.causes = tuple(Cause(FLAGS.get(one.field, one.field), one.message) for one in refused.causes)
+        refused.causes = tuple(cause._replace(field=FLAGS.get(cause.field, cause.field)) for cause in refused.causes)
         raise
     return target
 

@@ -9,7 +9,7 @@ from rmctl.api.http import envelope
 from rmctl.cli.errors import BadManifest, Cause
 from rmctl.cli.manifests.documents import Manifest, located
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.validation import FieldError, Invalid, parse
+from rmctl.resources.validation import Invalid, parse
 
 
 def check(manifests: Sequence[Manifest]) -> list[dict[str, Any]]:
@@ -23,14 +23,10 @@ def check(manifests: Sequence[Manifest]) -> list[dict[str, Any]]:
             errors = new_value_errors(parse(submission.kind.spec, submission.spec, by_name=False))
         except Invalid as error:
             errors = list(error.errors)
-        causes += [_cause(problem, index) for problem in errors]
+        causes += [Cause(error.path, error.message, index, error.reason) for error in errors]
         hints += [problem.hint for problem in errors if problem.hint]
         if not errors:
             items.append({"kind": submission.ref.kind, "name": submission.ref.name, "outcome": "valid", "restarts": []})
     if causes:
         raise BadManifest(located(causes, manifests), hint=next(iter(hints), ""))
     return items
-
-
-def _cause(problem: FieldError, index: int) -> Cause:
-    return Cause(problem.path, problem.message, index)

@@ -11,7 +11,7 @@ from rmctl.resources.defaults import DEFAULT_POOL
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
+from rmctl.resources.model import Bool, Frozen, Instant, Int, InvalidField, Number, Text, Timestamp, merged_by
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -89,20 +89,22 @@ class BundleSpec(Spec):
         names = [entry.job_name for entry in self.jobs]
         twice = next((name for name in names if names.count(name) > 1), None)
         if twice is not None:
-            raise ValueError(f'jobs: jobName "{twice}" is used twice')
+            raise InvalidField("jobs", f'jobName "{twice}" is used twice')
         entries = {member: entry for entry in self.jobs for member in entry.members[1:]}
         for index, entry in enumerate(self.jobs):
             other = entries.get(entry.job_name)
             if other is not None:
                 taken = f'"{entry.job_name}" is a job of "{other.job_name}", which has count: {other.count}'
-                raise ValueError(f"jobs[{index}].jobName: {taken}")
+                raise InvalidField(f"jobs[{index}].jobName", taken)
         if len(entries) + len(names) > MOST_JOBS:
-            raise ValueError(f"jobs: {len(entries) + len(names)} jobs, since some have a count; at most {MOST_JOBS}")
+            raise InvalidField(
+                "jobs", f"{len(entries) + len(names)} jobs, since some have a count; at most {MOST_JOBS}"
+            )
         for index, entry in enumerate(self.jobs):
             for field, others in (("coLocateWith", entry.co_locate_with), ("separateFrom", entry.separate_from)):
                 unknown = next((name for name in others if name not in names), None)
                 if unknown is not None:
-                    raise ValueError(f'jobs[{index}].{field}: no job "{unknown}" in this bundle')
+                    raise InvalidField(f"jobs[{index}].{field}", f'no job "{unknown}" in this bundle')
         return self
 
     @model_validator(mode="after")
@@ -110,7 +112,7 @@ class BundleSpec(Spec):
         sizes = [total_size(entry.files) for entry in self.jobs]
         problem = size_problem(sum(sizes), MAX_BUNDLE_BYTES)
         if problem is not None:
-            raise ValueError(f"jobs[{sizes.index(max(sizes))}].files: {problem}")
+            raise InvalidField(f"jobs[{sizes.index(max(sizes))}].files", problem)
         return self
 
     @property

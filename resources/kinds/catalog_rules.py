@@ -26,7 +26,7 @@ def catalog_findings(tier: Tier) -> Iterator[Finding]:
             yield Finding("prices", name, f"expected the name of an instance type, got the pattern {quoted(name)}")
     if tier.kind == "oci" and tier.instance_types and not tier.prices:
         message = "required with instanceTypes on oci, which reports no prices: a type without one is never launched"
-        yield Finding("prices", None, message)
+        yield Finding("prices", None, message, missing=True)
     if tier.machine is not None and tier.machine.stock_image is not None:
         yield from _stock_image(tier.kind, tier.machine, tier.machine.stock_image)
 
@@ -38,4 +38,5 @@ def _stock_image(kind: str, machine: Machine, name: str) -> Iterator[Finding]:
     elif machine.image is not None:
         yield Finding(field, name, f"{quoted(name)} cannot be combined with machine.image; remove one of them")
     elif machine.install is None:
-        yield Finding("machine.install", None, f"required with stockImage: {quoted(name)} does not contain rmctl")
+        message = f"required with stockImage: {quoted(name)} does not contain rmctl"
+        yield Finding("machine.install", None, message, missing=True)

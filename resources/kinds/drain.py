@@ -63,7 +63,9 @@ class DrainSpec(Spec):
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
         if document.get("force") is True and not str(document.get("reason") or "").strip():
-            yield BrokenRule("reason", "required with force: it is stored in the audit log", "reasonRequired")
+            yield BrokenRule(
+                "reason", "required with force: it is stored in the audit log", "reasonRequired", missing=True
+            )
 
 
 class DrainedJob(Frozen):

@@ -13,7 +13,7 @@ from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.kinds.job_files import Files, ReloadSignal
-from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
+from rmctl.resources.model import Bool, Count, Frozen, Int, InvalidField, Number, Text
 from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER, split_mode
@@ -223,7 +223,9 @@ class Probe(Frozen):
         if sum(way is not None for way in (self.exec, self.tcp, self.http)) != 1:
             raise ValueError("expected exactly one of exec, tcp and http")
         if self.http is not None and not PAGE.fullmatch(self.http):
-            raise ValueError("http: scheme or host not allowed: a path, or http:// with localhost or ${node.address}")
+            raise InvalidField(
+                "http", "scheme or host not allowed: a path, or http:// with localhost or ${node.address}"
+            )
         return self
 
 
@@ -345,7 +347,7 @@ class Requirements(PartialRequirements):
     def _gpu_model_needs_gpu(self) -> Requirements:
         asks = self.required_gpu_capacity is not None or WHOLE_GPU in self.required_capabilities
         if self.required_gpu_model is not None and not asks:
-            raise ValueError(f"requiredGpuModel: goes with requiredGpuCapacity, or with the capability {WHOLE_GPU}")
+            raise InvalidField("requiredGpuModel", f"goes with requiredGpuCapacity, or with the capability {WHOLE_GPU}")
         return self
 
     @property
@@ -416,7 +418,7 @@ class Work(Frozen):
         for name in self.parameters:
             upper = re.sub(r"[^A-Za-z0-9]", "_", name).upper()
             if upper in spelled:
-                raise ValueError(f'parameters: "{spelled[upper]}" and "{name}" are both RM_PARAM_{upper}')
+                raise InvalidField("parameters", f'"{spelled[upper]}" and "{name}" are both RM_PARAM_{upper}')
             spelled[upper] = name
         return self
 
@@ -493,17 +495,17 @@ class JobEntry(GivenWork):
     @model_validator(mode="after")
     def _rules(self) -> JobEntry:
         if self.single_use and not self.exclusive:
-            raise ValueError("singleUse: needs exclusive: true")
+            raise InvalidField("singleUse", "needs exclusive: true")
         if len(member_name(self.job_name, self.count)) > MAX_LABEL:
             longest = MAX_LABEL - len(member_name("", self.count))
-            raise ValueError(f"jobName: at most {longest} characters with count: {self.count}")
+            raise InvalidField("jobName", f"at most {longest} characters with count: {self.count}")
         if self.job_name in self.co_locate_with:
-            raise ValueError(f"coLocateWith: {self.job_name} → {self.job_name}")
+            raise InvalidField("coLocateWith", f"{self.job_name} → {self.job_name}")
         if self.job_name in self.separate_from and "count" not in self.model_fields_set:
-            raise ValueError(f"separateFrom: {self.job_name} → {self.job_name}")
+            raise InvalidField("separateFrom", f"{self.job_name} → {self.job_name}")
         both = set(self.co_locate_with) & set(self.separate_from)
         if both:
-            raise ValueError(f'coLocateWith: "{min(both)}" is in separateFrom too')
+            raise InvalidField("coLocateWith", f'"{min(both)}" is in separateFrom too')
         return self
 
     @property

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.canonical_json import digest_of
-from rmctl.resources.model import Bool, Count, Frozen, Text, spelled
+from rmctl.resources.model import Bool, Count, Frozen, InvalidField, Text, spelled
 from rmctl.resources.records.images import JOB_FOLDER
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
 
@@ -47,17 +47,17 @@ class FileSource(Frozen):
     @model_validator(mode="after")
     def _one_source(self) -> FileSource:
         if self.from_ is not None:
-            raise ValueError("from: only `rmctl apply`, `diff` and `plan` read files; send text instead")
+            raise InvalidField("from", "only `rmctl apply`, `diff` and `plan` read files; send text instead")
         if (self.secret is None) != (self.key is None):
             raise ValueError("secret and key belong together")
         if (self.text is None) == (self.secret is None):
             raise ValueError(EXPECTED)
         if self.each is not None and self.text is None:
-            raise ValueError("each: goes with text, which is repeated for every job")
+            raise InvalidField("each", "goes with text, which is repeated for every job")
         if self.ready and self.each is None:
-            raise ValueError("ready: true requires each, which names the entry whose ready jobs are listed")
+            raise InvalidField("ready", "true requires each, which names the entry whose ready jobs are listed")
         if self.fill and self.text is None:
-            raise ValueError("fill: goes with text; the value of a secret is written as it is")
+            raise InvalidField("fill", "goes with text; the value of a secret is written as it is")
         if self.text is not None and "\0" in self.text:
             raise ValueError("is not text: it contains a null character")
         return self

@@ -83,7 +83,7 @@ def _ebs_volume(volume: RootVolume, *, has_template: bool) -> Iterator[Finding]:
         yield Finding("rootVolume.iops", volume.iops, message)
     elif volume.type in ("io1", "io2") and not has_template:
         low, high = EBS_IOPS[volume.type]
-        yield Finding("rootVolume.iops", None, f"required for {volume.type}: {low} to {high}")
+        yield Finding("rootVolume.iops", None, f"required for {volume.type}: {low} to {high}", missing=True)
 
 
 def _oci(machine: Machine, volume: RootVolume | None) -> Iterator[Finding]:

@@ -51,7 +51,7 @@ def _parts(spec: Spec | None) -> Iterator[tuple[str, str, Spec | Work | Tier]]:
 def _new_errors(path: str, found: Iterator[Finding], stored: Iterator[Finding]) -> Iterator[FieldError]:
     kept = {(one.field, one.value) for one in stored}
     return (
-        FieldError(f"{path}.{one.field}", one.message, code=one.code)
+        FieldError(f"{path}.{one.field}", one.message, code=one.code, missing=one.missing)
         for one in found
         if (one.field, one.value) not in kept
     )

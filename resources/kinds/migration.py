@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.kinds.job import MOVE_ENDS, MovePhase
-from rmctl.resources.model import Bool, Frozen, Instant, Text
+from rmctl.resources.model import Bool, Frozen, Instant, InvalidField, Text
 from rmctl.resources.names import job_key
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -57,7 +57,7 @@ class MigrationSpec(Spec):
     @model_validator(mode="after")
     def _force_has_a_reason(self) -> MigrationSpec:
         if self.force and not self.reason.strip():
-            raise ValueError("force: needs a reason")
+            raise InvalidField("force", "needs a reason")
         return self
 
 

@@ -12,7 +12,7 @@ from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Frozen, Int, Number, Text, Timestamp
+from rmctl.resources.model import Frozen, Int, InvalidField, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import Selector, parse
@@ -42,11 +42,11 @@ class ServiceJob(Work):
     def _always_restarted(self) -> ServiceJob:
         asked = self.requirements
         if asked.on_runtime_failure == "drop":
-            raise ValueError(f"requirements.onRuntimeFailure: {NEVER_DROPPED}")
+            raise InvalidField("requirements.onRuntimeFailure", NEVER_DROPPED)
         if asked.max_restarts_per_hour is not None:
-            raise ValueError("requirements.maxRestartsPerHour: a node service is restarted without a limit")
+            raise InvalidField("requirements.maxRestartsPerHour", "a node service is restarted without a limit")
         if asked.essential is not None:
-            raise ValueError("requirements.essential: a failing node service breaks nothing else")
+            raise InvalidField("requirements.essential", "a failing node service breaks nothing else")
         return self
 
 

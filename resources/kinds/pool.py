@@ -12,7 +12,7 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.kinds.catalog_status import CatalogStatus
-from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, InvalidField, Number, Text, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
 LEAD_SECONDS = 300.0
@@ -250,7 +250,7 @@ class Disconnect(Frozen):
     @model_validator(mode="after")
     def _ordered(self) -> Disconnect:
         if self.lost_seconds <= self.silent_seconds:
-            raise ValueError(f"lostSeconds: must be above silentSeconds ({self.silent_seconds:g})")
+            raise InvalidField("lostSeconds", f"must be above silentSeconds ({self.silent_seconds:g})")
         return self
 
     @property
@@ -561,7 +561,7 @@ def _tier(where: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:
         yield BrokenRule(f"{where}.candidateInstanceTypes", words, "noInstanceTypes")
     machine = tier.get("machine")
     if isinstance(machine, dict) and all(machine.get(field) is None for field in IMAGE_SOURCES):
-        yield BrokenRule(f"{where}.machine.image", "required, unless stockImage or launchTemplate is set")
+        yield BrokenRule(f"{where}.machine.image", "required, unless stockImage or launchTemplate is set", missing=True)
     tags = machine.get("tags") if isinstance(machine, dict) else None
     for tag in tags if isinstance(tags, dict) else ():
         if str(tag).startswith(TAG_PREFIX):

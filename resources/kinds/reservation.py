@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import LAST, OUTSIDE
-from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
+from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, InvalidField, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -76,15 +76,15 @@ class ReservationSpec(Spec):
     def _something(self) -> ReservationSpec:
         amounts = self.amounts
         if not (self.devices or self.lease or amounts.vcpu_milli or amounts.memory_mib or amounts.cores):
-            raise ValueError("devices: ask for at least one device or amount, or set wholeNode: true")
+            raise InvalidField("devices", "ask for at least one device or amount, or set wholeNode: true")
         if self.end is not None and self.duration_seconds is not None:
-            raise ValueError("durationSeconds: must not be set together with end")
+            raise InvalidField("durationSeconds", "must not be set together with end")
         if self.start is not None and self.end is not None and self.end <= self.start:
-            raise ValueError("end: must be after start")
+            raise InvalidField("end", "must be after start")
         if self.start is not None and self.start + (self.duration_seconds or 0) > LAST:
-            raise ValueError(f"durationSeconds: the end {OUTSIDE}")
+            raise InvalidField("durationSeconds", f"the end {OUTSIDE}")
         if self.preemptible and self.preempts:
-            raise ValueError("preempts: a preemptible reservation cannot preempt others")
+            raise InvalidField("preempts", "a preemptible reservation cannot preempt others")
         return self
 
     @property

@@ -9,7 +9,7 @@ from pydantic import model_validator
 
 from rmctl.resources.kinds.job_entry import NO_SCHEDULE, REFUSED_FIELDS, GivenWork, PartialRequirements
 from rmctl.resources.kinds.job_files import MAX_TEMPLATE_BYTES, size_problem, total_size
-from rmctl.resources.model import Text
+from rmctl.resources.model import InvalidField, Text
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.resource import Resource, Spec, Status
 
@@ -29,7 +29,7 @@ class TemplateSpec(GivenWork, Spec):
     def _size(self) -> TemplateSpec:
         problem = size_problem(total_size(self.files), MAX_TEMPLATE_BYTES)
         if problem is not None:
-            raise ValueError(f"files: {problem}")
+            raise InvalidField("files", problem)
         return self
 
     @property

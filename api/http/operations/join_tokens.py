@@ -96,7 +96,7 @@ def read_request(body: Any) -> JoinRequest:
             label_problem(value) if isinstance(value, str) and value else "required" if not value else "expected text"
         )
         if problem:
-            errors.append(FieldError(name, problem))
+            errors.append(FieldError(name, problem, missing=not value))
     if not isinstance(labels, dict):
         errors.append(FieldError("labels", f"expected an object, got {spelled(labels)}"))
         labels = {}

@@ -135,9 +135,9 @@ def read_request(body: Any) -> TokenRequest:
     errors = [FieldError(key, f"unknown field {printable(key)}", unknown=True) for key in body if key not in FIELDS]
     problem = label_problem(name) if isinstance(name, str) and name else "expected text" if name else "required"
     if problem:
-        errors.append(FieldError("name", problem))
+        errors.append(FieldError("name", problem, missing=not name))
     if role is None:
-        errors.append(FieldError("role", f"required: one of {', '.join(ROLES)}"))
+        errors.append(FieldError("role", f"required: one of {', '.join(ROLES)}", missing=True))
     elif role not in ROLES:
         errors.append(FieldError("role", f"{quoted(role)} is not one of {', '.join(ROLES)}"))
     if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= MAX_SECONDS):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Callable, Iterable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -42,19 +43,15 @@ def _proposal(definition: Definition, document: Any) -> Document:
     try:
         spec = parse(definition.spec, document)
     except Invalid as refused:
-        return {"errors": [_problem(error) for error in refused.errors]}
+        return {"errors": [asdict(error) for error in refused.errors]}
     except Exception as error:
-        return {"errors": [_problem(FieldError("spec", f"its model raised {describe_with_location(error)}"))]}
+        return {"errors": [asdict(FieldError("spec", f"its model raised {describe_with_location(error)}"))]}
     try:
         status = definition.first_status(spec)
         canonical(status)
     except Exception as error:
-        return {"errors": [_problem(FieldError("spec", f"initial_status failed: {describe_with_location(error)}"))]}
+        return {"errors": [asdict(FieldError("spec", f"initial_status failed: {describe_with_location(error)}"))]}
     return {"status": status}
-
-
-def _problem(error: FieldError) -> Document:
-    return {"path": error.path, "message": error.message, "hint": error.hint, "unknown": error.unknown}
 
 
 def reconcile(

@@ -122,7 +122,12 @@ def test_the_fields_that_the_server_refuses_get_their_place_in_the_file(api: Fak
     one_of = '"restrat" is not one of preferSpare, avoidSpare, drop'
     causes = [
         {"field": "spec.jobs[0].requirements.onRuntimeFailure", "message": one_of, "document": 0},
-        {"field": "spec.replica", "message": "unknown field spec.replica (did you mean replicas?)", "document": 0},
+        {
+            "field": "spec.replica",
+            "message": "unknown field spec.replica (did you mean replicas?)",
+            "reason": "FieldValueUnknown",
+            "document": 0,
+        },
     ]
     hint = "most jobs want avoidSpare"
     api.on("POST batch", status(422, "Invalid", "bundle: …", causes=causes, hint=hint))

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from pydantic import model_validator
 
 from rmctl.resources.kind import Kind
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -15,6 +16,7 @@ from rmctl.resources.kinds.job_entry import NO_CONTAINER, NO_SCHEDULE, NO_USER
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.registry import KINDS
+from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 JOB: dict[Any, Any] = {
@@ -237,3 +239,24 @@ def test_every_integer_of_a_spec_is_strict_and_takes_whole_numbers(kind: Kind) -
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_bounds_have_their_json_schema_keywords(kind: Kind) -> None:
     assert re.findall(r'"(?:ge|gt|le|lt)"', json.dumps(kind.spec.model_json_schema())) == []
+
+
+def test_only_a_missing_field_has_the_reason_required() -> None:
+    with pytest.raises(Invalid) as refused:
+        parse(BundleSpec, {"pool": 7, "jobs": [{"command": ["true"], "colour": "red"}]})
+    assert {error.path: error.reason for error in refused.value.errors} == {
+        "spec.pool": "FieldValueInvalid",
+        "spec.jobs[0].jobName": "FieldValueRequired",
+        "spec.jobs[0].colour": "FieldValueUnknown",
+    }
+
+
+def test_the_validator_of_a_custom_kind_names_a_field_with_a_prefix() -> None:
+    class Disk(Spec):
+        @model_validator(mode="after")
+        def _refuse(self) -> None:
+            raise ValueError("parts[0].size: too large")
+
+    with pytest.raises(Invalid) as refused:
+        parse(Disk, {})
+    assert refused.value.errors == (FieldError("spec.parts[0].size", "too large"),)

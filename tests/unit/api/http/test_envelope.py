@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.api.http.envelope import quoted, read
-from rmctl.api.http.problems import cause_of
+from rmctl.api.http.problems import invalid
 from rmctl.resources import registry
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.names import LABEL_RULE, Ref
@@ -69,7 +69,7 @@ def test_an_empty_name_of_a_pool_has_its_code():
     with pytest.raises(Invalid) as refused:
         read(a_document({"name": ""}, kind="pool"))
     assert [error.code for error in refused.value.errors] == ["emptyPoolName"]
-    assert cause_of(refused.value.errors[0]).as_document()["code"] == "emptyPoolName"
+    assert invalid(refused.value.errors).causes[0].as_document()["code"] == "emptyPoolName"
     with pytest.raises(Invalid) as refused:
         parse(BundleSpec, {"pool": "", "jobs": [a_job_entry()]})
     assert [(error.path, error.code) for error in refused.value.errors] == [("spec.pool", "emptyPoolName")]
