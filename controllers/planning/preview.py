@@ -58,7 +58,7 @@ class Explanation:
 
     sentence: str
     nodes: tuple[tuple[str, str], ...]
-    would_fit: tuple[str, ...]
+    would_fit: tuple[Suggestion, ...]
     command: str | None = None
     """The first command that `would_fit` names."""
     rejections: tuple[Rejection, ...] = ()
@@ -121,7 +121,7 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
     told = trace_of(done, request, view, policy)
     help_ = would_fit(request, view, policy) if told.outcome == "unschedulable" else ()
     command = next((suggestion.command for suggestion in help_ if suggestion.command), None)
-    return Explanation(told.sentence, _nodes(told), tuple(map(_suggested, help_)), command, done.rejections)
+    return Explanation(told.sentence, _nodes(told), help_, command, done.rejections)
 
 
 def _nodes(told: Trace) -> tuple[tuple[str, str], ...]:

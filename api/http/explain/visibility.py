@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import get_args
 
-from rmctl.api.http.presenters.report import Report, Row
+from rmctl.api.http.presenters.report import Advice, Report, Row
 from rmctl.api.http.projects import SHARED_KINDS
 from rmctl.resources.kinds.drain import DrainJobState
 from rmctl.resources.records.messages import ask_administrator
@@ -31,8 +31,7 @@ def visible_row(row: Row) -> Row:
     A drain's entry for the caller's own job is kept.
     """
     if isinstance(row, str):
-        text, separator, arguments = row.rpartition(": rmctl ")
-        return f"{text}: {permitted_step(f'rmctl {arguments}')}" if separator else row
+        return Advice(row.text, permitted_step(row.command)) if isinstance(row, Advice) else row
     if len(row) < 2 or _fleet_kind(row[0]) in (None, *SHARED_KINDS) or row[1] in get_args(DrainJobState):
         return row
     return row[:1]

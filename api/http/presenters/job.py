@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from rmctl.api.http.presenters import history, machines, moves, permits
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
-from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.services import Explanation
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
@@ -165,8 +165,8 @@ class JobPresenter(Presenter[Job]):
             yield Section("planned", "Planned just now", (plan.sentence,))
         yield Section("refused-nodes", "Why each node was refused", tuple(plan.nodes))
         if _stored_reason(self.resource) not in START_REFUSALS:
-            suggestions = tuple(f"{number}. {text}" for number, text in enumerate(plan.would_fit, 1))
-            yield Section("would-fit", "Would fit if", suggestions)
+            rows = (Advice(f"{n}. {text}", command or "") for n, (text, command) in enumerate(plan.would_fit, 1))
+            yield Section("would-fit", "Would fit if", tuple(rows))
 
 
 def _is_stopped(job: Job) -> bool:

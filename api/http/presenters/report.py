@@ -30,6 +30,19 @@ class Link(str):
         return link
 
 
+class Advice(str):
+    """A line of text that ends with a command."""
+
+    __slots__ = ("command", "text")
+    text: str
+    command: str
+
+    def __new__(cls, text: str, command: str) -> Self:
+        advice = super().__new__(cls, f"{text}: {command}" if command else text)
+        advice.text, advice.command = text, command
+        return advice
+
+
 Row = Sequence[str] | str
 """Cells, or a line of text."""
 

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from rmctl.api.http.explain.visibility import for_limited_caller, permitted_step, visible_row
-from rmctl.api.http.presenters.report import Report, Section
+from rmctl.api.http.presenters.report import Advice, Report, Section
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
 from rmctl.resources.conditions import condition
@@ -125,7 +125,7 @@ def test_why_keeps_the_drain_entry_of_the_own_job_and_suggests_only_permitted_co
 def test_commands_in_steps_and_suggestions_are_adapted_but_not_in_job_output(command, expected):
     expected = expected.format(command)
     assert permitted_step(command) == expected
-    assert visible_row(f"1. it had a node: {command}") == f"1. it had a node: {expected}"
+    assert visible_row(Advice("1. it had a node", command)) == f"1. it had a node: {expected}"
     output = Section("output", "Last output", (f"usage: {command}",), is_output=True)
     assert for_limited_caller(Report(Ref("job", "j"), "", (), (), (), (output,), (), ())).sections == (output,)
 

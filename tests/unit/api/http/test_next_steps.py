@@ -10,6 +10,7 @@ from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.job import next_steps
 from rmctl.controllers.planning.preview import Explanation
 from rmctl.controllers.registry import WATCHES
+from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -45,7 +46,9 @@ def test_only_another_machine_enlarges_a_pool_of_registered_ones(
 def test_more_machines_are_not_suggested_for_a_job_whose_program_is_missing(tmp_path: Path) -> None:
     store = Store.open(tmp_path, Clocked(), WATCHES)
     ref = Ref("job", "b.primary.web", "default")
-    help_ = Explanation("no node fits", (("n", "refused the start"),), ("another node: rmctl node join NAME",), "join")
+    help_ = Explanation(
+        "no node fits", (("n", "refused the start"),), (Suggestion("another node", "rmctl node join NAME"),), "join"
+    )
     store.write(lambda tx: resources.create(tx, ref, a_job_spec()))
     stuck = JobStatus(conditions=(condition("Ready", False, "NoProgram"),))
     store.write(lambda tx: resources.replace_status(tx, resources.get(tx, ref), stuck))
