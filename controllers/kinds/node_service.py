@@ -21,7 +21,7 @@ from rmctl.controllers.service_jobs import document_on, expand_service, is_there
 from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.controllers.undo_rules import Change, observe_change
 from rmctl.placement import FleetView
-from rmctl.resources import conditions
+from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
@@ -116,7 +116,7 @@ def _reconcile(service: NodeService, view: ServiceView, now: float) -> Decision:
 def _deleting(service: NodeService, view: ServiceView) -> Decision:
     """Delete every job; each stops its instance first. The service goes once no job is left."""
     left = len(view.jobs)
-    message = f"is being deleted: {counted(left, 'job')} left to stop" if left else "is being deleted"
+    message = deletion.progress(f"{counted(left, 'job')} left to stop" if left else "")
     status = service.status.model_copy(update={"conditions": (condition("Ready", False, "Deleting", message),)})
     if left:
         return Decision(status, children=tuple(Delete(job.ref) for job in view.jobs.values() if not job.deleting))

@@ -198,7 +198,7 @@ class GitHub:
             return Unknown(f"the forge answered {error}")
         except gidgethub.BadRequest as error:
             code = "HeadChanged" if error.status_code == 409 else "MergeRejected"
-            return Rejected(f"{int(error.status_code)}: {error}", code)
+            return Rejected(f"{int(error.status_code)}: {error}", code)  # callers match GitHub's status and text
         except httpx.ConnectError as error:
             return Deferred(f"the forge cannot be reached: {error}", LEAST_WAIT_SECONDS * 10)
         except httpx.HTTPError as error:

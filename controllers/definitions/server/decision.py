@@ -13,7 +13,7 @@ from rmctl.controllers.definitions.ipc.errors import bounded
 from rmctl.controllers.definitions.server.effects import ProtocolError
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.retry import Draws
-from rmctl.resources import conditions
+from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.custom import RESERVED, DefinedStatus, WorkflowRun, status_of
@@ -92,8 +92,8 @@ def explain_blocked_deletion(resource: Resource[Any, Any], decision: Decision, f
         return decision
     key, more = forgotten[0], f" (and of {len(forgotten) - 1} more)" if len(forgotten) > 1 else ""
     name = f"{resource.ref.kind}/{resource.key}"
-    words = (
-        f"is being deleted: the outcome of effect {key}{more} is unknown: "
+    words = deletion.progress(
+        f"the outcome of effect {key}{more} is unknown: "
         f"rmctl effects resolve {quote(f'{resource.uid}:{key}')} --adopt REF --reason WHY if it happened, "
         f"else rmctl delete {quote(name)} --force --reason WHY"
     )

@@ -21,7 +21,7 @@ from rmctl.controllers.rollout_jobs import rollout_events
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.template_rollouts import templates_to_wake
-from rmctl.resources import conditions
+from rmctl.resources import conditions, deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus
@@ -128,7 +128,7 @@ def _status(
 def _deleting(bundle: Bundle, view: BundleView) -> Decision:
     """Delete every job; each stops its instance first. The bundle goes once no job is left."""
     left = len(view.jobs)
-    message = f"is being deleted: {counted(left, 'job')} left to stop" if left else "is being deleted"
+    message = deletion.progress(f"{counted(left, 'job')} left to stop" if left else "")
     message += bundle_status.deletion_way_out(view.jobs)
     status = BundleStatus(
         observed_generation=bundle.generation,

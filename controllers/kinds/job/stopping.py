@@ -25,6 +25,7 @@ from rmctl.controllers.kinds.job.recovery import SPACING_SECONDS
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
+from rmctl.resources import deletion
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import utc_time
 from rmctl.resources.names import Ref
@@ -152,7 +153,7 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     if view.node(node).silent:
         progress += _silent_node(builder, live[0])
         builder = builder.blocked_by("Deleting", progress)
-    ready = condition("Ready", False, "Deleting", f"is being deleted: {progress}")
+    ready = condition("Ready", False, "Deleting", deletion.progress(progress))
     return builder.with_status(phase="stopping", node=node, next_start_at=None).report(
         ready, placed_on=holders[0].node if holders else None, next_pass=_next_check(builder, live)
     )
@@ -166,7 +167,7 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     if INSTANCE_FINALIZER in finalizers:
         builder = builder.adding(events=(Event("JobDeleted", "all instances have ended; capacity released"),))
     remaining = tuple(name for name in finalizers if name != INSTANCE_FINALIZER)
-    return builder.report(condition("Ready", False, "Deleting", "is being deleted"), finalizers=remaining)
+    return builder.report(condition("Ready", False, "Deleting", deletion.WORDS), finalizers=remaining)
 
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:

@@ -24,6 +24,7 @@ from rmctl import (
 from rmctl.controllers.definitions.shipped.reviews import Verdict, verdict_of
 from rmctl.git import Asked, Begun, Clone, Login, Occupied, Place, begun, kept, later, vacated
 from rmctl.github import API, GitHub, NotAuthorised, RateLimited, connected, site
+from rmctl.resources import deletion
 
 
 class PullRequestSpec(Spec):
@@ -293,7 +294,7 @@ async def clean_up(ctx: Context, resource: PullRequest) -> Result:
     seconds = (resource.metadata.deletion_timestamp or 0.0) + CANCEL_SECONDS - ctx.clock.now()
     if status.worktree is not None and status.has_begun and seconds > 0:
         return ctx.requeue_after(seconds)
-    deleting = condition_false("Ready", "Deleting", "is being deleted")
+    deleting = condition_false("Ready", "Deleting", deletion.WORDS)
     return await settle_without_worktree(ctx, resource, status.model_copy(update={"run": None}), deleting)
 
 
