@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
@@ -14,18 +14,24 @@ from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
 from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageProblem
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import say, warn
-from rmctl.cli.views.wire import Document, Ready, condition, holds, is_behind, metadata, namespace, ready, status, title
+from rmctl.cli.views.wire import (
+    Document,
+    blocker,
+    condition,
+    holds,
+    is_behind,
+    metadata,
+    namespace,
+    ready,
+    status,
+    title,
+)
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
 BLOCKING = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
 """Reasons of a job's Ready condition that explain why its bundle is not ready."""
-GIVE_UP_NODE = "rmctl node lost"
-SILENT_NODE = ", which is "
-"""Follows the name of a silent or lost node in the message of a job."""
-EMPTY_POOL = "the pool has no nodes"
-"""Ends the message of a job that waits for the first node of its pool."""
 BUNDLE_LABEL = "rmctl/bundle"
 MOST_TOPICS = 4
 MOST_BUNDLES = 64
@@ -115,7 +121,7 @@ class Wait:
         document = change.document
         key = (change.kind, namespace(document), str(metadata(document).get("name")))
         if key not in self.open:
-            if change.kind == JOB.name and change.type != "DELETED" and _is_blocking(ready(document)):
+            if change.kind == JOB.name and change.type != "DELETED" and _is_blocking(document):
                 self._report(document)
             else:
                 self.progress.clear(title(document))
@@ -187,19 +193,17 @@ class Wait:
         return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{why}", hint=hint)
 
 
-def _way_out(document: Document, is_limited: bool) -> str:
-    """The command for a job whose pool has no nodes, or whose deletion waits for a silent node."""
-    state, node = ready(document), status(document).get("node")
-    advise: Callable[[str], str] = ask_administrator if is_limited else str
-    if state.reason == "NoFit" and state.message.endswith(EMPTY_POOL):
-        return ". Next: " + advise(f"rmctl node join NAME --pool {document['spec']['pool']}")
-    waits = state.reason == "Deleting" and SILENT_NODE in state.message and GIVE_UP_NODE not in state.message
-    return f"; if the node will not come back: {advise(f'{GIVE_UP_NODE} {node}')}" if waits and node else ""
+def _way_out(job: Document, is_limited: bool) -> str:
+    """The command for a job whose pool has no nodes."""
+    if job.get("kind") != JOB.name or ready(job).reason != "NoFit" or blocker(job).get("reason") != "NoNodes":
+        return ""
+    command = f"rmctl node join NAME --pool {job['spec']['pool']}"
+    return f". Next: {ask_administrator(command) if is_limited else command}"
 
 
-def _is_blocking(state: Ready) -> bool:
-    """A deletion counts only while a silent node delays it."""
-    return state.reason in BLOCKING or (state.reason == "Deleting" and SILENT_NODE in state.message)
+def _is_blocking(job: Document) -> bool:
+    """A deletion has a blocker only while a silent node delays it."""
+    return ready(job).reason in BLOCKING or blocker(job).get("reason") == "Deleting"
 
 
 def _names(targets: Sequence[Target]) -> str:

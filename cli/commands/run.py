@@ -22,7 +22,7 @@ from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, Unreach
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.progress import LineProgress
 from rmctl.cli.output.terminal import on_terminal, out, safe_lines, say, warn
-from rmctl.cli.views.wire import Document, metadata, ready, spec, status
+from rmctl.cli.views.wire import Document, blocker, metadata, ready, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.quantities import size_of
@@ -30,6 +30,7 @@ from rmctl.resources.records.exits import legacy_cause, signal_name
 
 JOB_NAME = "run"
 STARTED = ("running", "stopping", "completed", "dropped")
+START_BLOCKERS = ("StartDelayed", "StartFailed", "EffectUnknown")
 ENDED = ("completed", "dropped")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_SECONDS = 30.0
@@ -165,24 +166,23 @@ def _attend(session: Session, bundle: Target, limit: float | None) -> int:
 
 def _await_start(session: Session, job: Target, limit: float | None) -> None:
     """Say why the command waits. Raises TimedOut, and Stalled if no node can start it."""
-    progress, why = LineProgress(), ""
+    progress, why, previous = LineProgress(), "", None
     try:
         for change in watch(session, Topic(JOB, {"fieldSelector": f"metadata.name={job.name}"}), Deadline(limit)):
             if change.type == "SYNCED":
                 continue
             if change.type == "DELETED":
                 raise ServerRefused(404, "NotFound", f"{job} was deleted")
-            state = ready(change.document)
+            state, cause = ready(change.document), blocker(change.document)
             if status(change.document).get("phase") in STARTED:
                 return
             if found := stalled(change.document):
-                raise Stalled(str(found.get("message")).partition(". ")[0])
-            why = state.message
-            if state.reason in BLOCKING:
+                raise Stalled(str((cause or found).get("message")))
+            why, reason = state.message, cause.get("reason")
+            # A delay is reported once, since its message changes with the progress of an image pull.
+            if state.reason in BLOCKING or (reason in START_BLOCKERS and not reason == previous == "StartDelayed"):
                 progress.update(str(job), why)
-            elif status(change.document).get("phase") == "starting" and ": " in why:
-                # Its start waits for something, such as its image. How much of that has arrived is left out.
-                progress.update(str(job), why.partition(", ")[0])
+            previous = reason or previous
     except TimeoutError:
         raise TimedOut(f"the command has not started after {format_duration(limit or 0)}: {why}") from None
 

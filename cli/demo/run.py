@@ -177,9 +177,10 @@ def _progress(session: Session, item: dict[str, Any]) -> str:
 def _outcome(session: Session, item: dict[str, Any]) -> tuple[str, str]:
     """The state of an example in one word, and its details."""
     state = ready(item)
+    if state.reason == "Merged":
+        return "merged", f"as {status(item)['mergeSha'][:12]}"
     if item["kind"] != "bundle":
-        word, _, detail = state.message.removeprefix("is ").partition(" ")
-        return word, detail
+        return state.reason.lower(), f"to {item['spec']['path']}" if state.reason == "Written" else state.message
     jobs = _jobs_of(session, item)
     if state.reason == "Dormant":
         return "dormant", "until you start it"

@@ -116,6 +116,11 @@ def ready(document: Document) -> Ready:
     return Ready(str(found.get("status", "Unknown")), reason, message)
 
 
+def blocker(job: Document) -> Document:
+    """Empty if nothing blocks the job, or if the server is too old to report it."""
+    return _mapping(status(job), "blocker")
+
+
 def integer(value: object) -> int:
     """0 for anything else."""
     return value if isinstance(value, int) and not isinstance(value, bool) else 0

@@ -16,6 +16,7 @@ from sys import intern
 from threading import Lock
 from typing import Any, NamedTuple
 
+from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.instants import instant
@@ -62,6 +63,8 @@ class Line(NamedTuple):
     reason: str
     message: str
     since: float
+    cause: str
+    """The message without the state that `reason` names, if the status has that separately."""
     stalled: bool
     down: bool
     node: str
@@ -249,7 +252,7 @@ def line_of(row: Any) -> Line:
     ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
     outdated = (status.get("observedGeneration") or 0) < row.generation
     if row.deletion_timestamp is not None:
-        state = ("False", "Deleting", "is being deleted", row.deletion_timestamp)
+        state = ("False", "Deleting", deletion.WORDS, row.deletion_timestamp)
     elif ready is None or outdated:
         state = ("Unknown", "-", "has not been reconciled since its last change", 0.0 if ready else row.created_at)
     else:
@@ -266,6 +269,7 @@ def line_of(row: Any) -> Line:
         shown(kind, listing.key_of(row)).partition("/")[2],
         row.owner or None,
         *state,
+        cause=_cause(*state[1:3], conditions, status.get("blocker") if kind == "job" else None),
         stalled=conditions.get("Stalled", {}).get("status") == "True",
         down=conditions.get("Available", {}).get("status") == "False",
         node=_text(status.get("node")) or (_text(spec.get("node")) if kind in ("drain", "interruption") else ""),
@@ -283,6 +287,14 @@ def line_of(row: Any) -> Line:
         condition_keys=_condition_keys(kind, states),
         alertable=_alertable(row, conditions, labels),
     )
+
+
+def _cause(reason: str, message: str, conditions: Mapping[str, Any], blocker: Any) -> str:
+    if reason == "NoFit" and conditions.get("Unschedulable", {}).get("status") == "True":
+        return on_one_line(conditions["Unschedulable"].get("message") or message)
+    if blocker and blocker["reason"] == reason:
+        return on_one_line(blocker["message"])
+    return "" if reason in ("Deleting", "-") else message
 
 
 @lru_cache(1024)

@@ -175,7 +175,7 @@ class Blocker(Frozen):
     """The cause behind one of a job's conditions, without the job's state or the remedy."""
 
     reason: str
-    """The reason of that condition."""
+    """The reason of that condition, or a narrower one: `NoNodes`, `StartDelayed`, `StartFailed`."""
     message: str
     """The cause in words. With `NoFit` and `NodeSilent`, its subject is the job's node."""
 
@@ -560,7 +560,7 @@ class JobStatus(Status):
     terminal: str | None = None
     """The verdict as one text, `REASON: MESSAGE`."""
     blocker: Blocker | None = None
-    """What keeps the job from running or stopping, as its bundle or node service quotes it."""
+    """What keeps the job from running or stopping."""
     schedule: Clock | None = None
     """The state of the job's schedule. Set only for a cron job in the primary replica."""
     extra: dict[str, Text] = Field(default_factory=dict)

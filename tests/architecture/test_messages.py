@@ -23,7 +23,7 @@ SUSPECT = re.compile(
 """Spares parsing the modules and functions in which no line could match."""
 EXCEPTIONS = {
     "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the texts",
-    "resources/deletion.py: clause": "a custom controller's message may repeat the prefix",
+    "resources/deletion.py: clause": "drops the prefix that it shares with the controllers",
     "controllers/service_jobs.py: in_service": "renames a field path, whatever the words around it",
     "api/agents/messages.py: parse_result": "an old agent can only refuse files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
@@ -33,15 +33,6 @@ EXCEPTIONS = {
     "cli/typer_app.py: _usage": "Typer's errors have only a text",
     "cli/typer_app.py: _hint": "Typer's errors have only a text",
 }
-DEPEND_ON_WORDING = {
-    "api/http/problems.py: cause_of",
-    "cli/client/waiting.py: _is_blocking",
-    "cli/client/waiting.py: _way_out",
-    "cli/commands/run.py: _await_start",
-    "cli/demo/run.py: _outcome",
-    "cli/errors.py: __str__",
-}
-"""Check these when rewording a message. Add nothing here."""
 
 
 def is_text(node: ast.expr) -> bool:
@@ -81,7 +72,7 @@ def parsing_functions(source: str) -> Iterator[str]:
 def test_no_other_function_parses_a_message() -> None:
     sources = ((shown(path), path.read_text(encoding="utf-8")) for path in modules(*PACKAGES))
     parsers = {f"{path}: {name}" for path, text in sources if SUSPECT.search(text) for name in parsing_functions(text)}
-    assert parsers == EXCEPTIONS.keys() | DEPEND_ON_WORDING
+    assert parsers == EXCEPTIONS.keys()
 
 
 @pytest.mark.parametrize(

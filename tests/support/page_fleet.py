@@ -9,6 +9,7 @@ from sqlalchemy import insert, select, update
 
 from rmctl.placement.request import DRIVER_PREFIX
 from rmctl.resources.conditions import Condition, condition, merge
+from rmctl.resources.kinds.job import Blocker
 from rmctl.resources.kinds.node import Amount
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory, LogTail, NodeFacts
@@ -24,7 +25,7 @@ from tests.support.builders import a_bundle, a_job_spec, a_pool
 POOLS = ("encode", "edge", "batch")
 WAITING, FAILING = 14, 2
 FIRST_RUNNING = WAITING + FAILING
-NO_GPU = "waits for a place: no node of pool encode has a whole GPU free"
+NO_GPU = "no node of pool encode has a whole GPU free"
 EXIT = "exit 2 after 3s: manifest.yaml: no such file"
 
 
@@ -122,10 +123,14 @@ def _job(tx: Tx, number: int, count: int) -> None:
     spec, ref = a_job_spec("encode", bundle=name, pool=pool), Ref("job", f"{name}.primary.encode", "default")
     if number < WAITING:
         spec["requirements"]["requiredGpuCapacity"] = 1
-        put(tx, ref, spec, condition("Ready", False, "NoFit", NO_GPU), owner=bundle.uid, phase="pending")
+        waiting = condition("Ready", False, "NoFit", f"waits for a place: {NO_GPU}")
+        put(
+            tx, ref, spec, waiting, condition("Unschedulable", True, "NoFit", NO_GPU), owner=bundle.uid, phase="pending"
+        )
     elif number < FIRST_RUNNING:
-        failing = condition("Ready", False, "CrashLooping", EXIT)
-        job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=where)
+        failing = condition("Ready", False, "CrashLooping", f"keeps crashing: {EXIT}")
+        blocker = Blocker(reason="CrashLooping", message=EXIT)
+        job = put(tx, ref, spec, failing, owner=bundle.uid, phase="backoff", node=where, blocker=blocker)
         nodes.put_log_tail(tx, LogTail(job.uid, "i-1", 1, b"reading manifest.yaml\nno such file\n", False, tx.now))
     else:
         running = condition("Ready", True, "Running", f"runs on {where}")

@@ -31,23 +31,23 @@ NEW_INSTANCE_REMEDY = (
 )
 
 
-def waiting_for_start(job: Job, status: JobStatus) -> str:
-    """Between an exit, or a refused start, and the next start."""
+def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
+    """The job's state and its cause, between an exit or a refused start and the next start."""
     start = f"next start at {utc_time(status.next_start_at or 0)}"
     if status.excluded_cause == "refused":
-        return f"is placed again: {status.excluded_node} {status.excluded_reason}, {start}"
+        return "is placed again", f"{status.excluded_node} {status.excluded_reason}, {start}"
     exit_ = "exited" if status.last_exit is None else last_exit(status.last_exit)
     state = "keeps crashing" if status.consecutive_failures > 1 else "is restarting"
     if job.spec.node_service:
-        return f"{state}: {exit_}, {start}."
+        return state, f"{exit_}, {start}."
     if status.last_exit is not None and status.last_exit.cause == "internalError":
-        return f"{state}: {exit_}, {start}. This does not count against its restart limit."
+        return state, f"{exit_}, {start}. This does not count against its restart limit."
     used, allowed = status.restarts.last_hour, status.restarts.ceiling or 0
     budget = f"{used} of {allowed} restarts used"
     if used + 1 >= allowed:
         consequence = f"breaks {job.belongs_to}" if job.spec.requirements.essential else "drops it"
         budget += f": one more exit {consequence}"
-    return f"{state}: {exit_}, {start}. {budget}."
+    return state, f"{exit_}, {start}. {budget}."
 
 
 def describe_refusals(refusals: Sequence[Refusal]) -> str:

@@ -40,6 +40,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.explain.explanation import after_lost_races, drawn, no_machines, own_ports, own_reservations
 from rmctl.placement.explain.trace import FIRST_RANKED, summary
+from rmctl.placement.result import NO_CAPACITY
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Job
@@ -74,6 +75,8 @@ class _Failure(NamedTuple):
     """Neither time nor other jobs will help."""
     rejection: str = ""
     """Why the node that the job is pinned to does not take it."""
+    needs_node: bool = False
+    """The pool has no nodes and launches none."""
 
 
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
@@ -238,6 +241,7 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
                 problem or f"{payload['sentence']}{more}{no_machines(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
                 rejection,
+                answer.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
 
@@ -367,7 +371,7 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
 
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:
     """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one."""
-    code, reason, problem, stuck, rejection = failure
+    code, reason, problem, stuck, rejection, needs_node = failure
     avoided_once = builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
     recorded = builder.status.planned_at == builder.now
     waiting = _pending(builder).with_status(
@@ -387,6 +391,8 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
         waiting = waiting.blocked_by(cause, messages.describe_refusals(refusals))
     elif rejection:
         waiting = waiting.blocked_by("NoFit", rejection)
+    elif needs_node:
+        waiting = waiting.blocked_by("NoNodes", problem)
     return waiting.report(
         condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),

@@ -39,7 +39,7 @@ def rest(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _dropped(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     ready = condition("Ready", False, "Dropped", f"is given up: {verdict.message}")
     stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to))
-    return builder.with_status(phase="dropped").report(ready, stalled=stalled)
+    return builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped").report(ready, stalled=stalled)
 
 
 def _completed(builder: DecisionBuilder) -> DecisionBuilder:
@@ -75,7 +75,8 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     waiting = builder.adding(claims=released).without_instance()
     looping = builder.status.consecutive_failures > 1
     reason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
-    ready = condition("Ready", False, reason, messages.waiting_for_start(builder.job, builder.status))
+    state, cause = messages.waiting_for_start(builder.job, builder.status)
+    waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
     placed_on = None if node is None else f"{node}, capacity kept for the next start"
     return waiting.with_status(phase="backoff", node=node, waiting_since=None).report(
         ready, placed_on=placed_on, next_pass=start

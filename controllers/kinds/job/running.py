@@ -114,6 +114,8 @@ def _wait_for_start(builder: DecisionBuilder, claim: Allocation, start: EffectRe
         booting = condition("Ready", False, "Provisioning", f"waits for {claim.node}: {machine} is being started")
         return builder.with_status(phase="starting").report(booting, placed_on=claim.node)
     delay = f": {start.error}" if start.error and start.state == "pending" else ""
+    if delay and start.error:
+        builder = builder.blocked_by("StartFailed" if start.code else "StartDelayed", start.error)
     ready = silent_condition(builder, claim.instance, claim.node, "starts on")
     return builder.with_status(phase="starting").report(
         ready or _starting(f"starts on {claim.node}{delay}"),

@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from rmctl.agent.jobs.environment import fill
+from rmctl.cli.client.watching import Change
+from rmctl.cli.views.summary import summarize_plainly
 from tests.support.cli_objects import a_job, a_node, a_pool
 from tests.support.cli_runs import Ran, Rmctl
 from tests.support.fake_api import Answer, FakeApi, Reply, Request
@@ -126,3 +128,17 @@ def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, c
 )
 def test_the_memory_hint_follows_the_cause(api: FakeApi, rmctl: Rmctl, last_exit: Any, hint: str) -> None:
     assert run_to_end(api, rmctl, 137, output(""), **last_exit) == Ran(137, "", hint)
+
+
+def test_a_delayed_start_is_reported_once_and_a_failed_one_every_time(
+    api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    causes = [("StartDelayed", "pulling"), ("StartDelayed", "half done"), ("StartFailed", "a"), ("StartFailed", "b")]
+    jobs = (
+        a_job("dump/primary/run", ("False", "Starting", text), blocker={"reason": reason, "message": text})
+        for reason, text in causes
+    )
+    changes = (Change("MODIFIED", "job", summarize_plainly(job)) for job in jobs)
+    monkeypatch.setattr("rmctl.cli.commands.run.watch", lambda *_: changes)
+    ran = run_to_end(api, rmctl, 0, output(""))
+    assert ran.err.splitlines() == [f"job/dump/primary/run  {text}" for text in ("pulling", "a", "b")]

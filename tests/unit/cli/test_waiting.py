@@ -15,6 +15,7 @@ from rmctl.cli.views.wire import name
 from tests.support.cli_objects import a_bundle, a_job
 
 NO_NODES = ("False", "NoFit", "waits for a place: the pool has no nodes")
+EMPTY_POOL = {"reason": "NoNodes", "message": "any wording"}
 
 
 def waited(goal: Goal, *changes: Change) -> Wait:
@@ -37,7 +38,8 @@ def of_bundle(*ready: str) -> Change:
 
 def test_a_bundle_that_waits_is_told_with_what_its_jobs_wait_for(capsys: pytest.CaptureFixture[str]) -> None:
     waits = of_bundle("False", "NoFit", "0 of 1 job runs, 1 waits")
-    waited(READY, waits, of_job(*NO_NODES), of_job(*NO_NODES), of_job("False", "Starting", "starts on n"), waits)
+    pending = of_job(*NO_NODES, blocker=EMPTY_POOL)
+    waited(READY, waits, pending, pending, of_job("False", "Starting", "starts on n"), waits)
     join = "rmctl node join NAME --pool local"
     assert capsys.readouterr().err.splitlines() == [
         "bundle/hello  NoFit: 0 of 1 job runs, 1 waits",
@@ -46,10 +48,18 @@ def test_a_bundle_that_waits_is_told_with_what_its_jobs_wait_for(capsys: pytest.
 
 
 def test_what_a_deletion_waits_for_is_told(capsys: pytest.CaptureFixture[str]) -> None:
-    waited(Gone(), of_job("False", "Deleting", "is being deleted: stops on n-b, which is silent", node="n-b"))
-    out = "if the node will not come back: rmctl node lost n-b"
-    told = f"job/hello/primary/web  Deleting: is being deleted: stops on n-b, which is silent; {out}\n"
-    assert capsys.readouterr().err == told
+    cause = "stops on n-b, which is silent; waits for its return, or for `rmctl node lost n-b`"
+    stopping = of_job("False", "Deleting", "is being deleted: stops on n-b", node="n-b")
+    blocked = of_job(
+        "False", "Deleting", f"is being deleted: {cause}", blocker={"reason": "Deleting", "message": cause}
+    )
+    waited(Gone(), stopping, blocked)
+    assert capsys.readouterr().err == f"job/hello/primary/web  Deleting: is being deleted: {cause}\n"
+
+
+def test_a_server_that_reports_no_blocker_gets_no_hint(capsys: pytest.CaptureFixture[str]) -> None:
+    waited(READY, of_job(*NO_NODES))
+    assert capsys.readouterr().err == f"job/hello/primary/web  NoFit: {NO_NODES[2]}\n"
 
 
 def test_a_wait_for_its_creation_outlasts_a_list_without_it() -> None:
@@ -83,7 +93,7 @@ def test_the_list_of_one_project_says_nothing_about_another() -> None:
 def test_a_limited_token_is_told_who_can_add_a_node(capsys: pytest.CaptureFixture[str]) -> None:
     wait = waited(READY)
     wait.is_limited = True
-    wait.take(of_job(*NO_NODES))
+    wait.take(of_job(*NO_NODES, blocker=EMPTY_POOL))
     assert capsys.readouterr().err.endswith(
         "Next: ask a fleet administrator to run rmctl node join NAME --pool local\n"
     )

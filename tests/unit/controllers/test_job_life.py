@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.controller import JobController
 from rmctl.controllers.placement_settings import Scheduling
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.placement.plugins.interface import Plugin
-from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.kinds.job import Blocker, JobStatus
 from rmctl.resources.names import Ref
 from tests.support.job_stage import START, Stage, a_job, a_pool_resource, begun
 
@@ -242,6 +242,28 @@ def test_a_start_that_nobody_has_seen_is_withdrawn_by_a_change() -> None:
     decision = on.run()
     assert [e.key for e in decision.effects] == ["start/2/1"]
     assert [e.type for e in decision.events] == ["PlacementDecision"]
+
+
+def test_an_empty_pool_is_a_blocker_but_a_full_one_is_not() -> None:
+    empty, full = Stage(a_job()), stage(requirements={"requiredCapacity": 40})
+    empty.run()
+    full.run()
+    assert empty.job.status.blocker == Blocker(reason="NoNodes", message="the pool has no nodes")
+    assert (empty.said()[1], full.said()[1], full.job.status.blocker) == ("NoFit", "NoFit", None)
+
+
+@pytest.mark.parametrize(("code", "reason"), [(None, "StartDelayed"), ("PULL_FAILED", "StartFailed")])
+def test_a_deferred_start_is_a_blocker(code: str | None, reason: str) -> None:
+    on = stage()
+    on.run()
+    on.answer("start/1/1", "pending", error="no image yet", code=code).run()
+    assert on.job.status.blocker == Blocker(reason=reason, message="no image yet")
+
+
+def test_a_restart_has_its_cause_as_a_blocker() -> None:
+    on = stage().up().ended()
+    on.run()
+    assert on.said() == ("False", "Recovering", f"is restarting: {on.job.blocker_for('Recovering')}")
 
 
 def test_a_start_of_unknown_outcome_says_what_settles_it() -> None:

@@ -98,8 +98,8 @@ def _oldest(group: Iterable[Line]) -> float:
 
 def _cause(key: Key, group: Sequence[Line], now: float) -> Cause:
     first, plural = group[0], stored_kind(key.kind).plural
-    by_message = {line.message: line for line in reversed(group)}
-    named = sorted(group, key=lambda line: by_message[line.message] is not line)  # distinct messages first
+    by_message = {_detail(line): line for line in reversed(group)}
+    named = sorted(group, key=lambda line: by_message[_detail(line)] is not line)  # distinct messages first
     of_one, of_many = PREDICATES.get(key.reason, NOT_READY) if key.kind in BUILT_IN else NOT_READY
     if len(group) == 1:
         subject = first.name if key.kind == "job" else f"{key.kind}/{first.name}"
@@ -109,16 +109,21 @@ def _cause(key: Key, group: Sequence[Line], now: float) -> Cause:
         subject, predicate, href = f"{len(group):,} {plural}", of_many, f"{HOME}/{plural}?{urlencode(query)}"
     return Cause(
         f"{subject} {predicate.format(node=key.node or 'a node')}",
-        first.message if len(by_message) == 1 else "",
+        _detail(first) if len(by_message) == 1 else "",
         key.reason,
         first.look(now),
         _oldest(group),
         len(group),
-        tuple(Member(line.name, _address(line), line.message) for line in named[:MAX_NAMED_MEMBERS]),
+        tuple(Member(line.name, _address(line), _detail(line)) for line in named[:MAX_NAMED_MEMBERS]),
         href,
         scoped(shlex.join(["rmctl", "why", f"{key.kind}/{first.name}"]), first.project),
         hashlib.sha256(repr(key).encode()).hexdigest()[:12],
     )
+
+
+def _detail(line: Line) -> str:
+    """Does not repeat a state that the title names."""
+    return line.cause if line.reason in PREDICATES else line.message
 
 
 def _address(line: Line) -> str:
