@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from rmctl.controllers.fleet.changes import Room
 from rmctl.resources.devices import WHOLE, Device
@@ -13,6 +12,7 @@ from rmctl.resources.kinds.pool import Health, InstanceShape, PoolSpec
 from rmctl.resources.quantities import milli, scaled_down
 from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.values import changed
 
 GPU = "gpu"
 REMEMBERED_SECONDS = 86400.0
@@ -96,7 +96,7 @@ def devices_for_placement(
             well = now if device.id in away else since.get(device.id, now)
             if now < well + stable_seconds:
                 proving[device.id] = well
-                found.append(replace(device, healthy=False))
+                found.append(changed(device, healthy=False))
                 continue
         found.append(device)
     look = min((well + stable_seconds for well in proving.values()), default=None)

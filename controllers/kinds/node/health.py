@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.conditions import Condition, condition, find
@@ -16,6 +16,7 @@ from rmctl.resources.kinds.pool import Health
 from rmctl.resources.names import people
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.values import changed
 
 MOST_REJECTIONS = 3
 """The status lists at most so many refusals."""
@@ -99,7 +100,7 @@ def assess_health(node: Node, seen: HealthReport, rules: Health, now: float) -> 
 def _after(seen: HealthReport, since: float) -> HealthReport:
     """Without the failures that led to an earlier unhealthy state."""
     refusals = tuple(one for one in seen.refusals if one.at > since)
-    return replace(seen, refusals=refusals, ended=tuple(one for one in seen.ended if one.at > since))
+    return changed(seen, refusals=refusals, ended=tuple(one for one in seen.ended if one.at > since))
 
 
 def _refuses(seen: HealthReport, rules: Health) -> Unhealthy | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
@@ -16,6 +16,7 @@ from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
 from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
+from rmctl.resources.values import changed
 
 LOST_ANNOTATION = "rmctl/lost"
 """When a person gave the node up. It no longer counts after a later heartbeat."""
@@ -104,7 +105,7 @@ def give_up(node: Node, life: Liveness, now: float, *, terminated_at: float | No
         lost_at, silent_since = node.status.lost_at or now, life.silent_since or terminated_at
         return Liveness("lost", silent_since, lost_at, given_up=True, next_check=life.next_check, terminated=True)
     if node.deleting and node.spec.provider == "agent" and life.phase in ("silent", "lost"):
-        return replace(life, phase="lost", lost_at=life.lost_at or now, given_up=True)
+        return changed(life, phase="lost", lost_at=life.lost_at or now, given_up=True)
     return life
 
 
