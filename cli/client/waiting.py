@@ -14,18 +14,7 @@ from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
 from rmctl.cli.errors import CliError, ServerRefused, Stalled, TimedOut, UsageProblem
 from rmctl.cli.output.progress import LineProgress, Progress, open_progress
 from rmctl.cli.output.terminal import say, warn
-from rmctl.cli.views.wire import (
-    Document,
-    blocker,
-    condition,
-    holds,
-    is_behind,
-    metadata,
-    namespace,
-    ready,
-    status,
-    title,
-)
+from rmctl.cli.views.wire import Document, blocker, condition, is_behind, metadata, namespace, ready, status, title
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import ask_administrator
 
@@ -51,8 +40,8 @@ def await_ready(
         advice = f"{owner} is paused after its canary. Next: rmctl promote {owner}"
         say(session.scope_commands(advice, *filter(None, [project])))
     for document in found:
-        if holds(document, "ResilienceDegraded"):
-            warn(f"{title(document)}: {condition(document, 'ResilienceDegraded').get('message', 'degraded')}")
+        if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
+            warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
     return found
 
 

@@ -48,6 +48,12 @@ EVENT_WIDTHS = (27, 17)
 """Of the resource and the type."""
 GREEN, YELLOW, DIM = "32", "33", "2"
 COLOURS = {"runs": GREEN, "merged": GREEN, "written": GREEN, "waits": YELLOW}
+OUTCOMES = {
+    "NotYet": ("booked", "on {booked[message]} from {status[start]} until {status[end]}"),
+    "Merged": ("merged", "as {status[mergeSha]:.12}"),
+    "Written": ("written", "to {spec[path]}"),
+}
+"""The state and details of an example that is not a bundle, by its Ready reason."""
 
 
 class Expectation(NamedTuple):
@@ -177,10 +183,9 @@ def _progress(session: Session, item: dict[str, Any]) -> str:
 def _outcome(session: Session, item: dict[str, Any]) -> tuple[str, str]:
     """The state of an example in one word, and its details."""
     state = ready(item)
-    if state.reason == "Merged":
-        return "merged", f"as {status(item)['mergeSha'][:12]}"
     if item["kind"] != "bundle":
-        return state.reason.lower(), f"to {item['spec']['path']}" if state.reason == "Written" else state.message
+        word, detail = OUTCOMES.get(state.reason, (state.reason, "{message}"))
+        return word, detail.format(message=state.message, booked=condition(item, "Booked"), **item)
     jobs = _jobs_of(session, item)
     if state.reason == "Dormant":
         return "dormant", "until you start it"
