@@ -51,6 +51,8 @@ KINDS: tuple[Kind, ...] = (
 )
 BUILT_IN = frozenset(kind.name for kind in KINDS)
 BY_NAME = {kind.name: kind for kind in KINDS}
+BY_CLASS = {kind.resource: kind for kind in KINDS}
+"""Built-in kinds only: the defined ones share a class."""
 BY_PLURAL = {kind.plural: kind for kind in KINDS}
 DEFINED_ORDER = 90
 SHORT = {"pull-request": ("pr",)}

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
 
 from rmctl.controllers.current_catalogs import current_catalogs
+from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.node_loss import Silence
@@ -14,8 +14,10 @@ from rmctl.controllers.runtime.reader import Reader
 from rmctl.placement import FleetView
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
-from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import Allocation
@@ -24,9 +26,8 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import SoldOut, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import Problem
-from rmctl.resources.resource import Resource
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store import effects, nodes, resources
+from rmctl.store import effects, nodes
 from rmctl.store.capacity import device_bookings, ledger, machines, move_slots, volumes
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
@@ -39,6 +40,14 @@ class FleetReader(Reader):
     def __init__(self, tx: Tx, fleet: Fleet, server_started_at: float) -> None:
         super().__init__(tx, server_started_at)
         self._fleet = fleet
+
+    def bundle_jobs(self, bundle: str, project: str) -> Sequence[Job]:
+        return self.by_label(Job, BUNDLE_LABEL, bundle, project)
+
+    def migrations(self, job: Job) -> Sequence[Migration]:
+        """Oldest first."""
+        migrations = self.by_label(Migration, JOB_UID_LABEL, job.uid, job.project)
+        return sorted(migrations, key=lambda migration: (migration.created_at, migration.name))
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
         """The image digests in an owner's history: first those of the `preferred` generation, then the newest."""
@@ -80,17 +89,14 @@ class FleetReader(Reader):
         rows = ledger.block_rows(self._tx, node)
         return tuple(NoSchedule(reason=row.reason, by=row.cause, since=row.since) for row in rows)
 
-    def nodes(self, pool: str | None) -> Sequence[Resource[Any, Any]]:
+    def nodes(self, pool: str | None) -> Sequence[Node]:
         """The nodes of a pool, or of all pools."""
         return self._nodes().list_all(pool)
 
     def _nodes(self) -> PoolNodes:
         if self._tx.writable:  # the fleet view shows the same transaction
             return self._fleet.nodes
-        return PoolNodes(node for node in resources.list_all(self._tx, "node") if isinstance(node, Node))
-
-    def node_services(self) -> Sequence[NodeService]:
-        return tuple(one for one in resources.list_all(self._tx, "node-service") if isinstance(one, NodeService))
+        return PoolNodes(self.list_all(Node))
 
     def silence_around(self, node: Node) -> Silence:
         """The other nodes of its pool that count towards a mass failure."""
@@ -104,7 +110,7 @@ class FleetReader(Reader):
         """Open nodes whose agents have not connected since the server started, and whether those are all open nodes."""
         return self._fleet.unheard_nodes(pool)
 
-    def line(self, pool: str, own: Ref) -> Sequence[Resource[Any, Any]]:
+    def line(self, pool: str, own: Ref) -> Sequence[Reservation]:
         """The waiting reservations of the pool, oldest first, without those that are paused, except `own`."""
         return tuple(one for one in self._fleet.line(pool) if PAUSED not in one.annotations or one.ref == own)
 
@@ -112,7 +118,7 @@ class FleetReader(Reader):
         """The jobs of the same pool, and of the same bundle, that move or wait for their turn."""
         return move_slots.around(self._tx, job.spec.pool, job.project, job.spec.bundle)
 
-    def preempting(self, pool: str) -> Sequence[Resource[Any, Any]]:
+    def preempting(self, pool: str) -> Sequence[Reservation]:
         """The reservations of the pool that ask others to make room for them, the oldest first."""
         return self._fleet.preempting(pool)
 
@@ -126,8 +132,8 @@ class FleetReader(Reader):
 
     def images_of(self, templates: Collection[str]) -> frozenset[str]:
         """The images of the templates with these names, in all projects."""
-        found = resources.list_all(self._tx, "template") if templates else ()
-        return frozenset(image for one in found if one.name in templates for image in one.spec.all_images)
+        stored = self.list_all(Template) if templates else ()
+        return frozenset(image for one in stored if one.name in templates for image in one.spec.all_images)
 
     def spent(self, pool: str) -> float:
         """The price per hour of the machines that were ordered for the pool."""

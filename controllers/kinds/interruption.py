@@ -84,22 +84,21 @@ class InterruptionController:
     hooks = Hooks(spec=interruptions.sync_block, removal=interruptions.remove_block)
 
     def observe(self, resource: Interruption, reader: FleetReader) -> InterruptionView:
-        node = reader.find(Ref("node", resource.name))
+        node = reader.by_name(Node, resource.name)
         known = {hosted.ref for hosted in resource.status.jobs}
-        if not isinstance(node, Node):  # a terminated node can go before its last jobs were seen to leave
+        if node is None:  # a terminated node can go before its last jobs were seen to leave
             return InterruptionView(jobs=_find_jobs(known, reader))
-        pool = reader.find(Ref("pool", node.spec.pool))
-        drain = reader.find(Ref("drain", resource.name))
+        pool = reader.by_name(Pool, node.spec.pool)
         claims = (claim for claim in reader.allocations(node=resource.name) if not claim.service)
         owners = {claim.owner for claim in claims if claim.owner.kind == "job"}
         is_new_notice = resource.status.observed_generation != resource.generation
         return InterruptionView(
             node=node,
-            pool=pool if isinstance(pool, Pool) else None,
+            pool=pool,
             facts=reader.facts(resource.name),
             server_started_at=reader.server_started_at,
-            rule=pool.spec.interruption.rebalance if isinstance(pool, Pool) else "drain",
-            drain=drain if isinstance(drain, Drain) else None,
+            rule="drain" if pool is None else pool.spec.interruption.rebalance,
+            drain=reader.by_name(Drain, resource.name),
             blocks=tuple(reader.blocks(resource.name)),
             here=owners,
             living={one.uid for one in reader.instances(node=resource.name) if one.alive},

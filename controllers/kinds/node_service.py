@@ -76,22 +76,19 @@ class NodeServiceController:
     hooks = Hooks(status=record_images)
 
     def observe(self, resource: NodeService, reader: FleetReader) -> ServiceView:
-        pools: dict[str, Pool | None] = {}
-        nodes = []
-        for node in reader.nodes(resource.spec.pool):
-            if not isinstance(node, Node):
-                continue
-            if node.spec.pool not in pools:
-                pool = reader.find(Ref("pool", node.spec.pool))
-                pools[node.spec.pool] = pool if isinstance(pool, Pool) else None
-            if not node.deleting and is_there(node.status) and selects(resource.spec, node, pools[node.spec.pool]):
-                nodes.append(node)
+        candidates = reader.nodes(resource.spec.pool)
+        pools = {name: reader.by_name(Pool, name) for name in {node.spec.pool for node in candidates}}
+        nodes = [
+            node
+            for node in candidates
+            if not node.deleting and is_there(node.status) and selects(resource.spec, node, pools[node.spec.pool])
+        ]
         name = template_name(resource.name, resource.spec)
-        template = reader.find(Ref("template", name, PROJECT))
-        used = [template] if isinstance(template, Template) and not template.deleting else []
+        template = reader.by_name(Template, name, PROJECT)
+        used = [template] if template is not None and not template.deleting else []
         return ServiceView(
             nodes,
-            {job.name: summarized(job) for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
+            {job.name: summarized(job) for job in reader.owned(Job, resource.uid)},
             {template.name: template.spec for template in used},
             used,
             observe_change(resource, used, reader),

@@ -19,7 +19,7 @@ from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
-from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
+from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import (
     BackOff,
@@ -32,7 +32,6 @@ from rmctl.resources.kinds.pool import (
     TierStatus,
 )
 from rmctl.resources.kinds.spare_pool import SparePool
-from rmctl.resources.names import Ref
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, SoldOut, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.capacity.machines import forget_sold_out
@@ -93,15 +92,14 @@ class PoolController:
     )
 
     def observe(self, resource: Pool, reader: FleetReader) -> PoolView:
-        spares = reader.find(Ref("spare-pool", resource.name))
-        nodes = [node for node in reader.nodes(resource.name) if isinstance(node, Node)]
+        nodes = reader.nodes(resource.name)
         return PoolView(
             nodes=nodes,
             recommendations=[
                 Recommendation(node=node.name, tier=node.spec.tier or "", at=whole_milliseconds(notice.created_at))
                 for node in nodes
                 if node.labels.get(INTERRUPTION_LABEL) == "rebalance"
-                if (notice := reader.find(Ref("interruption", node.name))) is not None
+                if (notice := reader.by_name(Interruption, node.name)) is not None
             ],
             claimed=reader.claimed_milli(resource.name) / 1000,
             waiting_jobs=reader.waiting_jobs(resource.name),
@@ -110,7 +108,7 @@ class PoolController:
             catalogs=reader.catalogs(resource.name),
             sold_out=reader.sold_out(resource.name),
             costs=reader.costs(resource.name),
-            spares=spares if isinstance(spares, SparePool) else None,
+            spares=reader.by_name(SparePool, resource.name),
         )
 
     def decide(self, resource: Pool, view: PoolView, facts: Facts) -> Decision:

@@ -33,8 +33,8 @@ class TemplateController:
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):
             return ()
-        jobs = reader.by_label("job", TEMPLATE_LABEL, resource.name, resource.project)
-        owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs if isinstance(job, Job)}))
+        jobs = reader.by_label(Job, TEMPLATE_LABEL, resource.name, resource.project)
+        owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs}))
         return [owner for owner in owners if isinstance(owner, Bundle | NodeService)]
 
     def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter

@@ -18,7 +18,6 @@ from rmctl.placement import FleetView
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.template import Template
-from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx
 
 
@@ -49,10 +48,10 @@ class BundleChange:
 
 
 def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
-    named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
-    templates = {template.name: template.spec for template in named if isinstance(template, Template)}
+    named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
+    templates = {template.name: template.spec for template in named if template is not None}
     expected = expand(bundle.name, bundle.spec, templates)
-    jobs = {job.name: job for job in reader.owned(bundle.uid, "job") if isinstance(job, Job)}
+    jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
     documents = {
         made.key.wire: wanted_document(bundle, made.document, jobs.get(made.key.wire), broken=False)
         for made in expected

@@ -88,14 +88,14 @@ def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -
 
 
 def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> Terms:
-    node = reader.find(Ref("node", name))
-    pool = None if node is None else reader.find(Ref("pool", node.spec.pool))
+    node = reader.by_name(Node, name)
+    pool = None if node is None else reader.by_name(Pool, node.spec.pool)
     return Terms(
         spec.model_copy(update={"node": name}),
         Urgency.FORCED if spec.force else Urgency.NORMAL,
         spec.timeout_ms / 1000,
-        node if isinstance(node, Node) else None,
-        pool if isinstance(pool, Pool) else None,
+        node,
+        pool,
         reader.now,
     )
 

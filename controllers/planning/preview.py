@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import BUNDLE_LABEL, Expected, another_run
+from rmctl.controllers.expansion import Expected, another_run
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.bundle.status import gave_up
@@ -102,15 +102,15 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
     """Ask the placer about this job now, as if it had no claims. None if its pool does not exist."""
     with fleet.planning():
         reader = FleetReader(tx, fleet, server_started_at)
-        pool = reader.find(Ref("pool", job.spec.pool))
-        if not isinstance(pool, Pool):
+        pool = reader.by_name(Pool, job.spec.pool)
+        if pool is None:
             return None
         view = fleet.view.copy()
         for allocation in reader.allocations(uid=job.uid):
             view.drop_claim(allocation.id)
         mates = [
             Mate(other.ref, other.spec)
-            for other in reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
+            for other in reader.bundle_jobs(job.spec.bundle, job.project)
             if other.uid != job.uid
         ]
     siblings = tuple(Sibling(mate.ref, mate) for mate in mates)
@@ -177,8 +177,8 @@ def _placed(
     view = planned.view
     ref = Ref("job", made.key.wire, bundle.project)
     name = made.key.people
-    pool = reader.find(Ref("pool", made.spec.pool))
-    if not isinstance(pool, Pool):
+    pool = reader.by_name(Pool, made.spec.pool)
+    if pool is None:
         return Preview(name, None, None, missing_pool(made.spec.pool, "bundle"))
     others = [Mate(Ref("job", o.key.wire, bundle.project), o.spec) for o in change.expected if o.key != made.key]
     job = change.jobs.get(made.key.wire)

@@ -28,7 +28,6 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation, name_within
-from rmctl.resources.names import Ref
 from rmctl.store.db.transaction import Tx
 
 MOST_CANDIDATES = 10
@@ -41,8 +40,8 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
     The best candidate is claimed on `scratch`, a copy of the view. Nothing is drawn at random.
     """
     reader = PlanReader(tx, fleet)
-    pool = reader.find(Ref("pool", resource.spec.pool))
-    if not isinstance(pool, Pool):
+    pool = reader.by_name(Pool, resource.spec.pool)
+    if pool is None:
         return _no(missing_pool(resource.spec.pool, "reservation"))
     _, end = resource.window(tx.now)
     if end is not None and end <= tx.now:

@@ -32,7 +32,7 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
     made = expand_service(service.name, service.spec, seen.templates)
     for node in seen.nodes:
         name = job_name_on(service.name, node.name)
-        job, pool = seen.jobs.get(name), reader.find(Ref("pool", node.spec.pool))
+        job, pool = seen.jobs.get(name), reader.by_name(Pool, node.spec.pool)
         claims = [] if job is None else reader.allocations(uid=job.uid)
         if job is not None and claims and job.labels.get(VERSION_LABEL) == version_of(made):
             yield Preview(people(name), node.name, node.spec.tier, f"runs on {node.name}", "runs")
@@ -41,7 +41,7 @@ def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) 
             planned.view.drop_claim(claim.id)
         spec = JobSpec.model_validate(document_on(made, node.name, node.spec.pool, service.generation))
         request = request_for(Ref("job", name, PROJECT), spec, (), planned.view, now=reader.now)
-        if not isinstance(pool, Pool):
+        if pool is None:
             continue
         found = plan(request, planned.view, policy_of(pool.spec, reader.scheduling(), archived=pool.deleting))
         if isinstance(found.answer, Placed):

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeVar
 
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.origin import Origin
+from rmctl.resources.registry import BY_CLASS
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
+
+R = TypeVar("R", bound=Resource[Any, Any])
 
 
 class Reader:
@@ -27,12 +30,20 @@ class Reader:
     def find(self, ref: Ref) -> Resource[Any, Any] | None:
         return resources.find(self._tx, ref)
 
-    def owned(self, uid: str, kind: str | None = None) -> Sequence[Resource[Any, Any]]:
-        """Resources whose owner has this uid, by name."""
-        return tuple(r for r in resources.children(self._tx, uid) if kind is None or r.ref.kind == kind)
+    def by_name(self, kind: type[R], name: str, project: str = "") -> R | None:
+        resource = resources.find(self._tx, Ref(BY_CLASS[kind].name, name, project))
+        return resource if isinstance(resource, kind) else None
 
-    def by_label(self, kind: str, key: str, value: str, project: str | None = None) -> Sequence[Resource[Any, Any]]:
-        return resources.labelled(self._tx, kind, key, value, project)
+    def by_label(self, kind: type[R], key: str, value: str, project: str | None = None) -> Sequence[R]:
+        return _only(kind, resources.labelled(self._tx, BY_CLASS[kind].name, key, value, project))
+
+    def owned(self, kind: type[R], uid: str) -> Sequence[R]:
+        """Resources whose owner has this uid, by name."""
+        return _only(kind, resources.children(self._tx, uid))
+
+    def list_all(self, kind: type[R]) -> Sequence[R]:
+        """In all projects, by project and name."""
+        return _only(kind, resources.list_all(self._tx, BY_CLASS[kind].name))
 
     def origin(self, resource: Resource[Any, Any]) -> Origin:
         """How the current generation of the resource was written."""
@@ -43,3 +54,7 @@ class Reader:
 
     def has_secret(self, project: str, name: str, key: str) -> bool:
         return secrets.contains(self._tx, project, name, key)
+
+
+def _only(kind: type[R], candidates: Iterable[object]) -> list[R]:
+    return [resource for resource in candidates if isinstance(resource, kind)]

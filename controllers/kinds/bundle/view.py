@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from rmctl.controllers.expansion import BUNDLE_LABEL, run_fingerprint, template_names
+from rmctl.controllers.expansion import run_fingerprint, template_names
 from rmctl.controllers.fleet.job_summary import summarized
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.peers import restarting_peers
@@ -19,7 +19,6 @@ from rmctl.resources.kinds.job_references import job_references
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template, TemplateSpec
-from rmctl.resources.names import Ref
 
 
 class Domain(NamedTuple):
@@ -52,9 +51,9 @@ class BundleView:
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
-    jobs = tuple(summarized(job) for job in reader.owned(bundle.uid, "job") if isinstance(job, Job))
-    named = (reader.find(Ref("template", name, bundle.project)) for name in template_names(bundle.spec))
-    used = [template for template in named if isinstance(template, Template) and not template.deleting]
+    jobs = tuple(summarized(job) for job in reader.owned(Job, bundle.uid))
+    named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
+    used = [template for template in named if template is not None and not template.deleting]
     templates = {template.name: template.spec for template in used}
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
@@ -71,19 +70,18 @@ def _read_neighbours(
         return Neighbours()
     jobs = {bundle.name: own}
     for name in sorted({one.bundle for one in used} - {"", bundle.name}):
-        found = reader.by_label("job", BUNDLE_LABEL, name, bundle.project)
-        jobs[name] = tuple(job for job in found if isinstance(job, Job))
+        jobs[name] = reader.bundle_jobs(name, bundle.project)
     nodes = {job.status.node for listed in jobs.values() for job in listed if job.status.node}
-    found_nodes = (reader.find(Ref("node", name)) for name in sorted(nodes))
-    return Neighbours(jobs, {one.name: one.status.address or "" for one in found_nodes if isinstance(one, Node)})
+    found_nodes = (reader.by_name(Node, name) for name in sorted(nodes))
+    return Neighbours(jobs, {one.name: one.status.address or "" for one in found_nodes if one is not None})
 
 
 def _domain(name: str, reader: FleetReader) -> Domain | None:
-    node = reader.find(Ref("node", name))
-    if not isinstance(node, Node):
+    node = reader.by_name(Node, name)
+    if node is None:
         return None
-    pool = reader.find(Ref("pool", node.spec.pool))
-    spec = pool.spec if isinstance(pool, Pool) else None
+    pool = reader.by_name(Pool, node.spec.pool)
+    spec = None if pool is None else pool.spec
     tier = None if spec is None else spec.tier(node.spec.tier) if node.spec.tier else spec.fixed_tier
     cloud, durable = ("", True) if tier is None else (tier.kind, tier.durable)
     return Domain(name, node.status.zone or node.spec.zone or "", cloud, durable)

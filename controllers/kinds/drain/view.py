@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Budget
-from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
@@ -16,7 +15,6 @@ from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
@@ -49,19 +47,16 @@ def keeps_machine(drain: Drain, node: Node | None) -> bool:
 
 
 def observe(drain: Drain, reader: FleetReader) -> DrainView:
-    node = reader.find(Ref("node", drain.spec.node))
-    if not isinstance(node, Node):
-        node = None
+    node = reader.by_name(Node, drain.spec.node)
     claims = reader.allocations(node=drain.spec.node)
     owners = {claim.owner for claim in claims if not claim.service}
     here = {ref for ref in owners if ref.kind == "job"}
     known = {Ref("job", _wire(one.job_id), one.project) for one in drain.status.jobs}
     jobs = see_jobs(here, known, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
-    pool = None if node is None else reader.find(Ref("pool", node.spec.pool))
     return DrainView(
         node=node,
-        pool=pool if isinstance(pool, Pool) else None,
+        pool=None if node is None else reader.by_name(Pool, node.spec.pool),
         jobs=jobs,
         reservations=tuple(found for found in reservations if isinstance(found, Reservation)),
         plans=read_plans([seen.job for seen in jobs if seen.job is not None and seen.here], reader),
@@ -75,21 +70,21 @@ def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) 
     """The jobs on a node and those that have left it. Each bundle is read once."""
     jobs = {ref: job for ref in {*here, *left} if isinstance(job := reader.find(ref), Job)}
     names = {(job.project, job.spec.bundle) for job in jobs.values()}
-    bundles = {(project, name): reader.find(Ref("bundle", name, project)) for project, name in names}
-    members = {(project, name): _jobs_of(project, name, reader) for project, name in names}
+    bundles = {(project, name): reader.by_name(Bundle, name, project) for project, name in names}
+    members = {(project, name): reader.bundle_jobs(name, project) for project, name in names}
 
     def see(ref: Ref) -> JobSeen:
         job = jobs.get(ref)
         if job is None:
             return JobSeen(ref, here=ref in here)
         if ref not in here:
-            return JobSeen(ref, job, here=False, migrations=_migrations(job, reader))
+            return JobSeen(ref, job, here=False, migrations=reader.migrations(job))
         bundle = (job.project, job.spec.bundle)
         keys = (key for _, key in job.spec.secret_keys())
         return JobSeen(
             ref,
             job,
-            migrations=_migrations(job, reader),
+            migrations=reader.migrations(job),
             siblings=[other for other in members[bundle] if other.uid != job.uid],
             budget=Budget.of(bundles[bundle]),
             missing_secret=next((key for key in keys if not reader.has_secret(job.project, key.secret, key.key)), None),
@@ -98,21 +93,12 @@ def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) 
     return _in_order(map(see, {*here, *left}), bundles)
 
 
-def _jobs_of(project: str, bundle: str, reader: FleetReader) -> list[Job]:
-    return [job for job in reader.by_label("job", BUNDLE_LABEL, bundle, project) if isinstance(job, Job)]
-
-
-def _migrations(job: Job, reader: FleetReader) -> tuple[Migration, ...]:
-    found = reader.by_label("migration", JOB_UID_LABEL, job.uid, job.project)
-    return tuple(sorted((m for m in found if isinstance(m, Migration)), key=lambda m: (m.created_at, m.name)))
-
-
-def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], object]) -> tuple[JobSeen, ...]:
+def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle | None]) -> tuple[JobSeen, ...]:
     """By project, bundle and role, and within a copy in the order of the bundle's `jobs`."""
     order = {
         name: [member for entry in bundle.spec.jobs for member in entry.members]
         for name, bundle in bundles.items()
-        if isinstance(bundle, Bundle)
+        if bundle is not None
     }
 
     def place(seen: JobSeen) -> tuple[str, str, int, int, str]:
@@ -129,21 +115,21 @@ def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], object]
 def read_plans(jobs: Iterable[Job], reader: FleetReader) -> Plans:
     """The data to plan these jobs with."""
     listed = list(jobs)
-    pools = {name: reader.find(Ref("pool", name)) for name in sorted({job.spec.pool for job in listed})}
+    pools = {name: reader.by_name(Pool, name) for name in sorted({job.spec.pool for job in listed})}
     bundles = {(job.project, job.spec.bundle) for job in listed}
     return Plans(
         fleet=reader.fleet(),
         provisioners={
             name: Provisioner(pool, reader.scheduling(), Supply.of(reader, name))
             for name, pool in pools.items()
-            if isinstance(pool, Pool)
+            if pool is not None
         },
         mates={(project, bundle): _mates(project, bundle, reader) for project, bundle in sorted(bundles)},
     )
 
 
 def _mates(project: str, bundle: str, reader: FleetReader) -> tuple[Mate, ...]:
-    return tuple(Mate(job.ref, job.spec) for job in _jobs_of(project, bundle, reader))
+    return tuple(Mate(job.ref, job.spec) for job in reader.bundle_jobs(bundle, project))
 
 
 def _refusal(node: Node, reader: FleetReader) -> str:

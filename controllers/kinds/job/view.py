@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rmctl.controllers.disruption import Budget
-from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.launch_limits import machine_image
 from rmctl.controllers.machine_orders import Provisioner
@@ -20,7 +19,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, LastExit, Move
-from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
+from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
@@ -165,7 +164,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
     siblings = () if job.spec.node_service else _siblings(job, reader)
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own)
-    migrations = _migrations(job, reader)
+    migrations = reader.migrations(job)
     moves = bool(migrations) or job.status.move is not None
     if any(row.alive for row in own.instances):
         own = _with_owner(job, own, reader, may_start=moves or _is_changing(job))
@@ -192,8 +191,8 @@ def observe(job: Job, reader: FleetReader) -> JobView:
 
 
 def _has_ended(name: str, reader: FleetReader) -> bool:
-    node = reader.find(Ref("node", name))
-    return not isinstance(node, Node) or node.deleting or node.status.given_up or node.status.terminate is not None
+    node = reader.by_name(Node, name)
+    return node is None or node.deleting or node.status.given_up or node.status.terminate is not None
 
 
 def _is_changing(job: Job) -> bool:
@@ -208,7 +207,7 @@ def _service_needs_permit(job: Job, view: JobView) -> bool:
 def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool) -> JobView:
     """Add what is needed to decide whether a running instance may be replaced. An eviction needs the budget too."""
     name = job.spec.bundle
-    owner = reader.find(Ref("node-service", name) if job.spec.node_service else Ref("bundle", name, job.project))
+    owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
     missing = (
         missing_secret(path, where.secret, where.key)
         for path, where in job.spec.secret_keys()
@@ -217,7 +216,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     return changed(
         view,
         budget=Budget.of(owner),
-        owner_restarted_at=owner.spec.restarted_at if isinstance(owner, Bundle | NodeService) else None,
+        owner_restarted_at=None if owner is None else owner.spec.restarted_at,
         missing_secret=next(missing, None),
     )
 
@@ -228,15 +227,14 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     instances = tuple(reader.instances(uid=job.uid))
     effects = {record.key: record for record in reader.effects(job.uid)}
     names = _node_names(job, allocations, instances, effects)
-    pool = reader.find(Ref("pool", job.spec.pool))
     nodes = {name: state for name in sorted(names) if (state := _find_node(name, reader)) is not None}
     draining = [name for name in names if _is_draining(name, reader)]
     interruptions = _interruptions(draining, reader)
-    drains = {name: drain for name in draining if isinstance(drain := reader.find(Ref("drain", name)), Drain)}
+    drains = {name: drain for name in draining if (drain := reader.by_name(Drain, name)) is not None}
     ending = {name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.ends_jobs(reader.now)}
     terminating = {name: node.terminating_since for name, node in nodes.items() if node.terminating_since is not None}
     return JobView(
-        pool=pool if isinstance(pool, Pool) else None,
+        pool=reader.by_name(Pool, job.spec.pool),
         allocations=allocations,
         instances=instances,
         effects=effects,
@@ -262,20 +260,17 @@ def _node_names(
 
 
 def _siblings(job: Job, reader: FleetReader) -> list[Job]:
-    if job.owner is None:
-        found = reader.by_label("job", BUNDLE_LABEL, job.spec.bundle, job.project)
-    else:
-        found = reader.owned(job.owner, "job")
-    return [other for other in found if isinstance(other, Job) and other.uid != job.uid]
+    jobs = reader.bundle_jobs(job.spec.bundle, job.project) if job.owner is None else reader.owned(Job, job.owner)
+    return [other for other in jobs if other.uid != job.uid]
 
 
 def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> list[Job]:
     """Both lookups are cached, and the first is shared by all jobs."""
     listable = not job.spec.node_service and any(row.state == "ready" and row.ports for row in view.instances)
-    if not listable or not reader.by_label("job", USES_OTHERS, "true"):
+    if not listable or not reader.by_label(Job, USES_OTHERS, "true"):
         return []
-    users = reader.by_label("job", uses_label(job.spec.bundle), "true", job.project)
-    return [user for user in users if isinstance(user, Job) and user.spec.bundle != job.spec.bundle]
+    users = reader.by_label(Job, uses_label(job.spec.bundle), "true", job.project)
+    return [user for user in users if user.spec.bundle != job.spec.bundle]
 
 
 def _essentials(siblings: Sequence[Job]) -> list[Job]:
@@ -293,17 +288,11 @@ def _vacated_nodes(job: Job, view: JobView) -> set[str]:
     return nodes | {last.node for last in exits if last is not None and last.cause != "exited"}
 
 
-def _migrations(job: Job, reader: FleetReader) -> tuple[Migration, ...]:
-    found = reader.by_label("migration", JOB_UID_LABEL, job.uid, job.project)
-    listed = [one for one in found if isinstance(one, Migration)]
-    return tuple(sorted(listed, key=lambda one: (one.created_at, one.name)))
-
-
 def _is_to_move(job: Job, reader: FleetReader) -> bool:
     """Whether a migration asks for it to move, and the job has not ended that move."""
     move = job.status.move
     ended = () if move is None or not move.over else (move.migration, *move.refused)
-    open_ones = (one for one in _migrations(job, reader) if not one.status.over and one.name not in ended)
+    open_ones = (one for one in reader.migrations(job) if not one.status.over and one.name not in ended)
     return job.status.migration is not None or any(open_ones)
 
 
@@ -318,19 +307,19 @@ def _abandoned(migrations: Iterable[Migration], node: str | None, reader: FleetR
     for one in migrations:
         uid = one.labels.get(DRAIN_LABEL)
         if uid is not None and node is not None and not one.status.over:
-            drain = reader.find(Ref("drain", node))
-            if not isinstance(drain, Drain) or drain.uid != uid or not drain.runs:
+            drain = reader.by_name(Drain, node)
+            if drain is None or drain.uid != uid or not drain.runs:
                 yield one.name
 
 
 def _interruptions(names: Iterable[str], reader: FleetReader) -> dict[str, Interruption]:
-    found = {name: reader.find(Ref("interruption", name)) for name in names}
-    return {name: notice for name, notice in found.items() if isinstance(notice, Interruption) and notice.in_force}
+    found = {name: reader.by_name(Interruption, name) for name in names}
+    return {name: notice for name, notice in found.items() if notice is not None and notice.in_force}
 
 
 def _find_node(name: str, reader: FleetReader) -> NodeState | None:
-    node = reader.find(Ref("node", name))
-    return node_state(node, reader.facts(name)) if isinstance(node, Node) else None
+    node = reader.by_name(Node, name)
+    return None if node is None else node_state(node, reader.facts(name))
 
 
 def node_state(node: Node, facts: NodeFacts | None) -> NodeState:

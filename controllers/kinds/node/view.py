@@ -18,7 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, job_name_on
 from rmctl.resources.kinds.pool import Health, Pool, PoolSpec
-from rmctl.resources.names import Ref, people
+from rmctl.resources.names import people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EFFECTS_FINALIZER, EffectRecord
@@ -79,21 +79,20 @@ class NodeView:
 
 
 def observe(node: Node, reader: FleetReader) -> NodeView:
-    pool = reader.find(Ref("pool", node.spec.pool))
+    pool = reader.by_name(Pool, node.spec.pool)
     facts = reader.facts(node.name)
     silence = ALONE
     if facts is not None and lifecycle.is_silent(facts, None if pool is None else pool.spec, reader):
         silence = reader.silence_around(node)
     allocations = tuple(reader.allocations(node=node.name))
-    rules = pool.spec.health if isinstance(pool, Pool) else Health()
-    drain = reader.find(Ref("drain", node.name))
-    services = {job_name_on(service.name, node.name): service for service in reader.node_services()}
+    rules = Health() if pool is None else pool.spec.health
+    services = {job_name_on(service.name, node.name): service for service in reader.list_all(NodeService)}
     is_launching = machine.is_ordered(node) and facts is None
     return NodeView(
         facts=facts,
         allocations=allocations,
         devices=reader.devices(node.name),
-        pool=pool if isinstance(pool, Pool) else None,
+        pool=pool,
         silence=silence,
         server_started_at=reader.server_started_at,
         blocks=tuple(reader.blocks(node.name)),
@@ -105,10 +104,10 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
         region=reader.scheduling().regions.get(node.spec.provider, ""),
         supply=Supply.of(reader, node.spec.pool) if is_launching else NO_SUPPLY,
         kept_seconds=reader.scheduling().keep_lost_seconds,
-        drain=drain if isinstance(drain, Drain) else None,
+        drain=reader.by_name(Drain, node.name),
         interruption=_find_interruption(node, reader),
         services=services,
-        service_jobs=[name for name in services if reader.find(Ref("job", name, PROJECT)) is not None],
+        service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
         volume_jobs=kept_volumes.observe(node, allocations, reader),
     )
 
@@ -129,5 +128,4 @@ def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
     shown = find(node.status.conditions, lifecycle.INTERRUPTED)
     if INTERRUPTION_LABEL not in node.labels and (shown is None or shown.status != "True"):
         return None
-    interruption = reader.find(Ref("interruption", node.name))
-    return interruption if isinstance(interruption, Interruption) else None
+    return reader.by_name(Interruption, node.name)

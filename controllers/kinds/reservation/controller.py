@@ -71,16 +71,14 @@ class ReservationController:
     hooks = RESERVATION_HOOKS
 
     def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
-        pool = reader.find(Ref("pool", resource.spec.pool))
-        line = reader.line(resource.spec.pool, resource.ref)
         allocations = tuple(reader.allocations(uid=resource.uid))
         return ReservationView(
-            pool=pool if isinstance(pool, Pool) else None,
+            pool=reader.by_name(Pool, resource.spec.pool),
             allocations=allocations,
             lost=requests.lost_nodes(reader, allocations),
             fleet=reader.fleet(),
             scheduling=reader.scheduling(),
-            line=tuple(one for one in line if isinstance(one, Reservation)),
+            line=reader.line(resource.spec.pool, resource.ref),
             occupied=preempting.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
             asked_by=preempting.preempting(reader, resource) if allocations else (),
             jobs=requests.jobs_of(reader, resource, allocations),

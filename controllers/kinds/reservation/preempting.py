@@ -87,10 +87,9 @@ def preempting(reader: FleetReader, resource: Reservation) -> tuple[str, ...]:
     """The reservations that ask this one to make room."""
     if not resource.spec.preemptible:
         return ()
-    asking = (one for one in reader.preempting(resource.spec.pool) if isinstance(one, Reservation))
     return tuple(
         name_within(resource.project, one.ref)
-        for one in asking
+        for one in reader.preempting(resource.spec.pool)
         if one.spec.preempts and name_within(one.project, resource.ref) in one.status.victims
     )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from rmctl.controllers.expansion import BUNDLE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.placement_requests import asks_of_devices, policy_of
 from rmctl.controllers.placement_settings import Scheduling
@@ -123,7 +122,7 @@ def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Al
 
 def _holder_jobs(reader: FleetReader, resource: Reservation) -> tuple[Ref, ...]:
     holder = (holder_of(resource.project, resource.spec) or "").rpartition("/")[2]
-    jobs = reader.by_label("job", BUNDLE_LABEL, holder.partition(".")[0], resource.project) if holder else ()
+    jobs = reader.bundle_jobs(holder.partition(".")[0], resource.project) if holder else ()
     return tuple(job.ref for job in jobs if "." not in holder or job.name == holder)
 
 
@@ -148,8 +147,8 @@ def current_placements(
 
 def lost_nodes(reader: FleetReader, allocations: Sequence[Allocation]) -> frozenset[str]:
     """The lost nodes among those of the allocations."""
-    found = (reader.find(Ref("node", name)) for name in {one.node for one in allocations})
-    return frozenset(node.name for node in found if isinstance(node, Node) and node.status.phase == "lost")
+    found = (reader.by_name(Node, name) for name in {one.node for one in allocations})
+    return frozenset(node.name for node in found if node is not None and node.status.phase == "lost")
 
 
 def claims_inside(resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:

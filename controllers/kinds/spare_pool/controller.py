@@ -61,9 +61,9 @@ class SparePoolController:
 
     def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:
         name = resource.spec.pool
-        pool = reader.find(Ref("pool", name))
-        nodes = [node for node in reader.nodes(name) if isinstance(node, Node)]
-        tier = pool.spec.elastic_tier if isinstance(pool, Pool) else None
+        pool = reader.by_name(Pool, name)
+        nodes = reader.nodes(name)
+        tier = None if pool is None else pool.spec.elastic_tier
         claimed = {claim.node for claim in reader.allocations(pool=name) if not claim.service}
         return SparePoolView(
             spares=tuple(
@@ -72,9 +72,7 @@ class SparePoolController:
                 if node.spec.spare is not None
             ),
             images=reader.images_of(resource.spec.warm_for),
-            provisioner=(
-                Provisioner(pool, reader.scheduling(), Supply.of(reader, name)) if isinstance(pool, Pool) else None
-            ),
+            provisioner=None if pool is None else Provisioner(pool, reader.scheduling(), Supply.of(reader, name)),
             tier_nodes=0 if tier is None else sum(node.spec.tier == tier.name for node in nodes),
             check_seconds=reader.scheduling().spare_seconds,
         )
