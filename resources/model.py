@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, NamedTuple, Self
+from typing import Annotated, Any, NamedTuple, Self, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, JsonValue, PlainSerializer, Strict
 from pydantic.alias_generators import to_camel
@@ -83,6 +83,14 @@ class Frozen(BaseModel):
         assign(copy, "__pydantic_extra__", None)
         assign(copy, "__pydantic_private__", None)
         return copy
+
+
+F = TypeVar("F", bound=Frozen)
+
+
+def updated(value: F, /, **fields: Any) -> F:
+    """A copy with these fields changed. They are not validated."""
+    return value.model_copy(update=fields)
 
 
 def spelled(value: object) -> str:

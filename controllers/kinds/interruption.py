@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.fleet.changes import Avoid, Block, CancelDrain, RequestDrain, Unblock
@@ -29,6 +29,7 @@ from rmctl.resources.kinds.interruption import (
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
@@ -231,10 +232,6 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
         events=(Event("NodeInterruptionEnded", ENDS[outcome]),) if ends_now else (),
         wake=(view.node.ref,) if ends_now and view.node is not None else (),
     )
-
-
-def updated(status: InterruptionStatus, **fields: Any) -> InterruptionStatus:
-    return status.model_copy(update=fields)
 
 
 def _makes_drain(view: InterruptionView, status: InterruptionStatus) -> bool:

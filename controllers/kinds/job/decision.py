@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from rmctl.controllers.expansion import run_fingerprint
-from rmctl.controllers.fleet.changes import AddNode, FreeSlot, Release, Reserve, TakeSlot, Vacant
+from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
 from rmctl.controllers.kinds.job.recovery import (
@@ -15,58 +14,42 @@ from rmctl.controllers.kinds.job.recovery import (
     after_clock_change,
     recent_restarts,
     restart_limit,
-    updated,
     without_instance,
 )
 from rmctl.controllers.kinds.job.view import JobView
+from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
-from rmctl.resources.names import Ref
+from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import DRAINING, Allocation
-from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
-from rmctl.resources.records.machine import NewMachine
 from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)
-class DecisionBuilder:
-    """Everything that one reconcile has concluded so far about a job. Each step returns a changed copy."""
+class DecisionBuilder(Builder[JobStatus]):
+    """Everything that one reconcile has concluded so far about a job."""
 
     job: Job
     view: JobView
     facts: Facts
-    now: float
-    """`facts.now`, in the precision with which a status stores instants."""
     states: Mapping[str, InstanceState]
     """The state of each instance that has a claim, by its ID."""
-    status: JobStatus
     ended_claims: tuple[Allocation, ...] = ()
     """Claims of instances that have ended: kept for the next start, or released."""
-    claims: tuple[Reserve | Release, ...] = ()
-    effects: tuple[Effect, ...] = ()
-    cancel: tuple[str, ...] = ()
-    events: tuple[Event, ...] = ()
-    wake: tuple[Ref, ...] = ()
-    guards: tuple[Vacant | TakeSlot | FreeSlot, ...] = ()
-    machines: tuple[NewMachine, ...] = ()
-    finalizers: tuple[str, ...] | None = None
-    next_pass: float | None = None
-    """When to reconcile again, in unix seconds."""
     no_place: bool = False
-    cite: Event | None = None
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
-        now = whole_milliseconds(facts.now)
+        now = whole_milliseconds(facts.now)  # the precision with which a status stores instants
         states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
         status = after_clock_change(job.status, facts.clock_set_at, now)
         if status.deferred is not None or status.blocker is not None:  # every reconcile decides these anew
             status = updated(status, deferred=None, blocker=None)
-        return cls(job, view, facts, now, states, status)
+        return cls(job, view, facts, states, now=now, status=status)
 
     @property
     def wanted(self) -> str:
@@ -108,11 +91,9 @@ class DecisionBuilder:
         """The claims that this pass makes."""
         return tuple(claim.allocation for claim in self.claims if isinstance(claim, Reserve))
 
-    def guarded(self, *guards: TakeSlot | FreeSlot) -> DecisionBuilder:
-        return changed(self, guards=self.guards + guards)
-
-    def with_status(self, **fields: Any) -> DecisionBuilder:
-        return changed(self, status=updated(self.status, **fields))
+    @property
+    def launches_node(self) -> bool:
+        return any(isinstance(change, AddNode) for change in self.changes)
 
     def deferring(self, cause: DisruptionCause, reason: DeferralReason, message: str) -> DecisionBuilder:
         """Keep the current instance as it is for now."""
@@ -121,30 +102,9 @@ class DecisionBuilder:
     def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
         return self.with_status(blocker=Blocker(reason=reason, message=message))
 
-    def requeue_at(self, *times: float | None) -> DecisionBuilder:
-        """Reconcile again no later than the earliest of these times, in unix seconds."""
-        earliest = min((at for at in (self.next_pass, *times) if at is not None), default=None)
-        return self if earliest == self.next_pass else changed(self, next_pass=earliest)
-
     def without_instance(self) -> DecisionBuilder:
         """Clear the status fields that describe a placed instance."""
         return changed(self, status=without_instance(self.status))
-
-    def adding(
-        self,
-        *,
-        claims: tuple[Reserve | Release, ...] = (),
-        effects: tuple[Effect, ...] = (),
-        events: tuple[Event, ...] = (),
-        wake: tuple[Ref, ...] = (),
-    ) -> DecisionBuilder:
-        return changed(
-            self,
-            claims=self.claims + claims,
-            effects=self.effects + effects,
-            events=self.events + events,
-            wake=self.wake + wake,
-        )
 
     def releasing_claims(self) -> DecisionBuilder:
         """Release the claims of instances that have ended."""
@@ -184,20 +144,8 @@ class DecisionBuilder:
 
     def decision(self) -> Decision:
         """The commit itself settles a cancelled effect that was never tried, and nothing else would enqueue the job."""
-        next_pass = self.now if self.cancel else self.next_pass
-        return Decision(
-            self.status,
-            finalizers=self.finalizers,
-            claims=self.claims,
-            effects=self.effects,
-            cancel=self.cancel,
-            events=self.events,
-            wake=tuple(dict.fromkeys(self.wake)),
-            guards=self.guards,
-            changes=tuple(map(AddNode, self.machines)),
-            requeue_after=None if next_pass is None else max(next_pass - self.now, 0.0),
-            cite=self.cite,
-        )
+        decision = super().decision()
+        return changed(decision, requeue_after=0.0) if self.cancel else decision
 
 
 def is_drained(builder: DecisionBuilder, node: str) -> bool:

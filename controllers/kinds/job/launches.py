@@ -5,6 +5,7 @@ A job is placed on the devices that the instance type declares, and started on t
 
 from __future__ import annotations
 
+from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.placer import placement_request
@@ -17,7 +18,6 @@ from rmctl.resources.kinds.job import Launch
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
-from rmctl.resources.values import changed
 
 
 def identity(builder: DecisionBuilder, attempt: int) -> str:
@@ -36,7 +36,7 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     assert assignment.placed is not None
     node, known = assignment.placed.node, builder.status.launches
     if assignment.machine is not None:
-        builder = changed(builder, machines=(*builder.machines, assignment.machine))
+        builder = builder.adding(changes=(AddNode(assignment.machine),))
     elif all(launch.node != node for launch in known):
         return builder
     used = [launch for launch in known if launch.used_up_at is not None and launch.node != node]

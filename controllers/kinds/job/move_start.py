@@ -230,10 +230,10 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
         moving = sum(other.taken and not other.exempt and other.pool == slot.pool for other in others)
         if moving >= limit and not slot.exempt:
             jobs = f"{counted(moving, 'job')} of pool {slot.pool} {'is' if moving == 1 else 'are'} moving"
-            queued = builder if len(others) < len(builder.view.slots) else builder.guarded(TakeSlot(slot))
+            queued = builder if len(others) < len(builder.view.slots) else builder.adding(guards=(TakeSlot(slot),))
             reason = f"waits for its turn: {jobs}, at most {limit} may at once"
             return move_steps.with_fields(queued, reason=reason), False
-        builder = builder.guarded(TakeSlot(slot, limit))
+        builder = builder.adding(guards=(TakeSlot(slot, limit),))
     return move_steps.with_fields(permits.take(builder, request.cause, answer), reason=""), True
 
 

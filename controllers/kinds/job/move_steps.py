@@ -5,14 +5,12 @@ from __future__ import annotations
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import ends
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.recovery import updated
 from rmctl.controllers.move_rules import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.resources.values import changed
 
 STOP_MARGIN_SECONDS = 15.0
 """Beyond the stop grace of a job, until its old instance is killed."""
@@ -58,7 +56,7 @@ def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
     """Change the move. The migration copies the reason, so a new one wakes it."""
     before = current_move(builder)
     move = before.model_copy(update=fields)
-    modified = changed(builder, status=updated(builder.status, move=move))
+    modified = builder.with_status(move=move)
     if move.reason == before.reason:
         return modified
     return _wake_migration(modified)

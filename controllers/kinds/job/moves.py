@@ -27,13 +27,13 @@ from rmctl.controllers.kinds.job.recovery import (
     FAILURE,
     RULES,
     rejection_event,
-    updated,
     with_new_run,
     with_refusal,
 )
 from rmctl.controllers.move_rules import Seen, TargetState
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import FailedReplacement, LastExit, Move, MovePhase
+from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.machine import are_planned
@@ -230,7 +230,7 @@ def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
     """A target that this reconcile has chosen is in the fleet view, unless it is new, but not yet in `view.nodes`."""
     name = move.target_node or ""
     node = builder.view.fleet.node(name)
-    awaited = bool(builder.machines or builder.view.node(name).machine) or (node is not None and not node.booted)
+    awaited = bool(builder.launches_node or builder.view.node(name).machine) or (node is not None and not node.booted)
     return awaited or are_planned(_target_devices(builder, move))
 
 
@@ -304,7 +304,7 @@ def _with_orders(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBu
     take_over = known.get(f"apply/{move.number}")
     if "stop target" in wanted and take_over is not None and not (take_over.final or take_over.cancelled):
         # Otherwise it would reach a target whose node returns after the source has resumed its output.
-        builder = changed(builder, cancel=(*builder.cancel, take_over.key))
+        builder = builder.adding(cancel=(take_over.key,))
     return builder.adding(effects=tuple(one for one in _effects(builder, move, wanted) if one.key not in known))
 
 
@@ -390,4 +390,4 @@ def _is_over(builder: DecisionBuilder, instance: str) -> bool:
 
 
 def _close(builder: DecisionBuilder) -> DecisionBuilder:
-    return builder.with_status(move=None).guarded(FreeSlot(builder.job.uid))
+    return builder.with_status(move=None).adding(guards=(FreeSlot(builder.job.uid),))

@@ -7,8 +7,8 @@ from rmctl.controllers.disruption import Go, Request, Urgency, Wait
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import Running, may_have_started
-from rmctl.controllers.kinds.job.recovery import updated
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed

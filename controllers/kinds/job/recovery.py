@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
@@ -12,6 +12,7 @@ from rmctl.controllers.messages import refused_start
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
     CANCELLED,
@@ -318,7 +319,3 @@ def without_instance(status: JobStatus) -> JobStatus:
         reservation=None,
         gpu_index=None,
     )
-
-
-def updated(status: JobStatus, **fields: Any) -> JobStatus:
-    return status.model_copy(update=fields)

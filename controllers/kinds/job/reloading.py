@@ -13,7 +13,6 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.values import changed
 
 NOTHING: Document = {}
 FILLED = ""
@@ -43,7 +42,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
         return _follow(builder, latest)
     if latest is not None and not latest.final:
         waiting = builder.deferring("reload", "Reloading", "an earlier change is being written")
-        return changed(waiting, cancel=builder.cancel + (() if latest.cancelled else (latest.key,)))
+        return waiting.adding(cancel=() if latest.cancelled else (latest.key,))
     sent, certain = _last_sent(builder, instance)
     if certain and sent == files:
         return builder

@@ -70,7 +70,7 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
         if row.id not in keep and view.node(row.node).connected:
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
     cancel += _stops_on_lost_nodes(builder)
-    return changed(builder, effects=builder.effects + tuple(stops), cancel=builder.cancel + tuple(cancel))
+    return builder.adding(effects=stops, cancel=cancel)
 
 
 def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> Iterator[Effect]:

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.decision import DecisionBuilder, is_drained
 from rmctl.controllers.kinds.job.effects import PULL, pull, pull_keys
 from rmctl.controllers.kinds.job.instances import ENDED, Running
 from rmctl.controllers.kinds.job.placer import placement_request
-from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, updated, with_new_run, without_failures
+from rmctl.controllers.kinds.job.recovery import NO_EXCLUSION, with_new_run, without_failures
 from rmctl.controllers.messages import refused_start
 from rmctl.placement import Placed, Provision, Unschedulable, place
 from rmctl.placement.explain.explanation import no_machines
@@ -23,6 +23,7 @@ from rmctl.placement.explain.trace import FIRST_RANKED, summary
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Deferral, DeferralReason, DisruptionCause, Refusal
 from rmctl.resources.kinds.migration import Strategy
+from rmctl.resources.model import updated
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
@@ -248,7 +249,7 @@ def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
         if record.kind == PULL and not (record.final or record.cancelled)
         if wanted is None or not record.key.startswith(wanted)
     )
-    return changed(builder, cancel=builder.cancel + obsolete) if obsolete else builder
+    return builder.adding(cancel=obsolete) if obsolete else builder
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:

@@ -54,7 +54,7 @@ class NodeController:
         return observe(resource, reader)
 
     def decide(self, resource: Node, view: NodeView, facts: Facts) -> Decision:
-        builder = DecisionBuilder(resource, view, facts.now)
+        builder = DecisionBuilder(node=resource, view=view, now=facts.now)
         for step in STEPS:
             builder = step(builder)
         return builder.decision()
@@ -253,7 +253,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
         wake.append(view.interruption.ref)
     if kept_volumes.is_retained(builder.conditions) != kept_volumes.is_retained(node.status.conditions):
         wake.append(pool)
-    return changed(builder, wake=tuple(wake))
+    return builder.adding(wake=wake)
 
 
 STEPS: tuple[Step, ...] = (

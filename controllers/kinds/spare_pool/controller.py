@@ -29,6 +29,7 @@ from rmctl.resources.kinds.spare_pool import (
     changes,
     fields_of,
 )
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 
 HOUR = 3600.0
@@ -97,8 +98,8 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     machines, obstacle = launch_spares(resource, status, view.provisioner, view.tier_nodes, count, now)
     if any(now < one.node.created_at + HOUR for one in ended):
         suggested = max(len(found), status.suggested_target or 0)
-        status = report.updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)
-    status = report.updated(
+        status = updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)
+    status = updated(
         status,
         target=spec.target_count,
         effective=len(kept) + len(machines),
@@ -108,7 +109,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         ordered=status.ordered + len(machines),
         applied=fields_of(spec),
     )
-    status = report.updated(status, conditions=report.conditions(resource, status, obstacle))
+    status = updated(status, conditions=report.conditions(resource, status, obstacle))
     counts = (status.target, status.effective, status.prospective)
     changed = counts != (resource.status.target, resource.status.effective, resource.status.prospective)
     checks = (view.check_seconds, *((obstacle.until - now,) if obstacle is not None and obstacle.until else ()))
@@ -134,7 +135,7 @@ def _end_all(resource: SparePool, view: SparePoolView) -> Decision:
     going = [one for one in left if not one.ending]
     awaited = [one for one in left if one.ordered]
     return Decision(
-        report.updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
+        updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
         finalizers=(SPARES_FINALIZER,) if awaited else (),
         guards=tuple(Unconsumed(one.node.name) for one in going if one.ordered),
         changes=(*_untagged(left), *_drains(going, f"{resource.ref} is deleted")),
@@ -169,21 +170,21 @@ def _follow(resource: SparePool, view: SparePoolView, now: float) -> SparePoolSt
     status, present = resource.status, {one.node.name: one for one in view.spares}
     taken = sum(one.name in present and present[one.name].consumed for one in status.nodes)
     failed = _failed_orders(resource, view)
-    status = report.updated(
+    status = updated(
         status,
         consumed_at=(*(at for at in status.consumed_at if now < at + HOUR), *[now] * taken),
         replaced_at=tuple(at for at in status.replaced_at if now < at + HOUR),
     )
-    status = report.updated(status, consumed_last_hour=len(status.consumed_at))
+    status = updated(status, consumed_last_hour=len(status.consumed_at))
     if not status.replaced_at:
-        status = report.updated(status, suggested_target=None)
+        status = updated(status, suggested_target=None)
     if changed := _changes(resource):
-        status = report.updated(status, last_diff=changed)
+        status = updated(status, last_diff=changed)
     if failed:
         problem = f"{failed[0]} did not come, see `rmctl events --for node/{failed[0]}`"
-        return report.updated(status, next_attempt_at=now + BACKOFF_SECONDS, problem=problem)
+        return updated(status, next_attempt_at=now + BACKOFF_SECONDS, problem=problem)
     if status.next_attempt_at is not None and now >= status.next_attempt_at:
-        return report.updated(status, next_attempt_at=None, problem="")
+        return updated(status, next_attempt_at=None, problem="")
     return status
 
 

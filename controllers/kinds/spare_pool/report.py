@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any
 
 from rmctl.controllers.kinds.spare_pool.refill import Obstacle
 from rmctl.controllers.kinds.spare_pool.spares import SpareSeen
@@ -15,10 +14,6 @@ from rmctl.resources.records.machine import NewMachine
 
 FLAPS = 3
 """So many times an hour a spare may be ended within an hour of its order before its spare pool is flapping."""
-
-
-def updated(status: SparePoolStatus, **fields: Any) -> SparePoolStatus:
-    return status.model_copy(update=fields)
 
 
 def nodes(

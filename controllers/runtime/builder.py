@@ -1,0 +1,83 @@
+"""The base of the state that a reconcile passes from step to step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Generic, Self, TypeVar
+
+from rmctl.controllers.runtime.decision import Change, Decision
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.event import Event
+from rmctl.resources.resource import Status
+from rmctl.resources.values import changed
+
+S = TypeVar("S", bound=Status)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Builder(Generic[S]):
+    """The parts of a `Decision` that one reconcile has concluded so far. Each step returns a changed copy."""
+
+    now: float
+    status: S
+    finalizers: tuple[str, ...] | None = None
+    changes: tuple[Change, ...] = ()
+    claims: tuple[Change, ...] = ()
+    guards: tuple[Change, ...] = ()
+    effects: tuple[Effect, ...] = ()
+    cancel: tuple[str, ...] = ()
+    events: tuple[Event, ...] = ()
+    cite: Event | None = None
+    wake: tuple[Ref, ...] = ()
+    next_pass: float | None = None
+    """When to reconcile again, in unix seconds."""
+    remove: bool = False
+
+    def with_status(self, **fields: Any) -> Self:
+        return changed(self, status=updated(self.status, **fields))
+
+    def requeue_at(self, *times: float | None) -> Self:
+        """Reconcile again no later than the earliest of these times, in unix seconds."""
+        earliest = min((at for at in (self.next_pass, *times) if at is not None), default=None)
+        return self if earliest == self.next_pass else changed(self, next_pass=earliest)
+
+    def adding(
+        self,
+        *,
+        changes: Iterable[Change] = (),
+        claims: Iterable[Change] = (),
+        guards: Iterable[Change] = (),
+        effects: Iterable[Effect] = (),
+        cancel: Iterable[str] = (),
+        events: Iterable[Event] = (),
+        wake: Iterable[Ref] = (),
+    ) -> Self:
+        return changed(
+            self,
+            changes=(*self.changes, *changes),
+            claims=(*self.claims, *claims),
+            guards=(*self.guards, *guards),
+            effects=(*self.effects, *effects),
+            cancel=(*self.cancel, *cancel),
+            events=(*self.events, *events),
+            wake=(*self.wake, *wake),
+        )
+
+    def decision(self) -> Decision:
+        return Decision(
+            self.status,
+            finalizers=self.finalizers,
+            changes=self.changes,
+            claims=self.claims,
+            guards=self.guards,
+            effects=self.effects,
+            cancel=self.cancel,
+            events=self.events,
+            cite=self.cite,
+            wake=tuple(dict.fromkeys(self.wake)),
+            requeue_after=None if self.next_pass is None else max(self.next_pass - self.now, 0.0),
+            remove=self.remove,
+        )
