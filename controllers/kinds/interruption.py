@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Literal
 
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.fleet.changes import Avoid, Block, CancelDrain, RequestDrain, Unblock
@@ -79,8 +79,8 @@ class InterruptionView:
 class InterruptionController:
     """Follows a notice until the machine has gone, or has outlived the notice."""
 
-    kind: ClassVar[str] = "interruption"
-    places: ClassVar[bool] = False
+    kind = "interruption"
+    places = False
     watches = (Watches(Node, interruptions.of_node, on=("removal",)),)
     hooks = Hooks(spec=interruptions.sync_block, removal=interruptions.remove_block)
 

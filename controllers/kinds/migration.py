@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import ClassVar
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.move_rules import is_past_return
@@ -46,8 +45,8 @@ def _migrations_of(tx: Tx, job: Job) -> list[Ref]:
 class MigrationController:
     """Copies the state of the move from the row of the job, which alone decides on it."""
 
-    kind: ClassVar[str] = "migration"
-    places: ClassVar[bool] = False
+    kind = "migration"
+    places = False
     watches = (Watches(Job, _migrations_of, on=("removal",)),)
 
     def observe(self, resource: Migration, reader: FleetReader) -> MigrationView:

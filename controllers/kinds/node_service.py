@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
 
 from rmctl.controllers.disruption import is_serving
 from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
@@ -65,8 +64,8 @@ class ServiceView:
 
 
 class NodeServiceController:
-    kind: ClassVar[str] = "node-service"
-    places: ClassVar[bool] = False
+    kind = "node-service"
+    places = False
     watches = (
         Owns(Job, when=summary_changed, debounce_seconds=lambda service: 0.2 + service.status.desired / 1000),
         Watches(Node, on=("removal",)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, TypeVar
+from typing import TypeVar
 
 from rmctl.controllers import kept_volumes
 from rmctl.controllers.catalog_report import catalog_conditions, catalog_status
@@ -84,8 +84,8 @@ class PoolView:
 
 
 class PoolController:
-    kind: ClassVar[str] = "pool"
-    places: ClassVar[bool] = False
+    kind = "pool"
+    places = False
     hooks = Hooks[Pool](
         spec=lambda tx, pool: forget_sold_out(tx, pool.name),  # the provider may accept the new spec
         removal=lambda tx, pool: drop_catalogs(tx, pool.name),

@@ -5,8 +5,6 @@ Instants that passed while no server ran are made up for once.
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -20,8 +18,8 @@ from rmctl.resources.registry import resolve
 
 
 class ScheduleController:
-    kind: ClassVar[str] = "schedule"
-    places: ClassVar[bool] = False
+    kind = "schedule"
+    places = False
 
     def observe(self, resource: Schedule, reader: FleetReader) -> tuple[Ref, ...]:
         """The resources in `spec.wakes` that exist."""

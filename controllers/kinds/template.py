@@ -6,7 +6,6 @@ The write itself wakes the bundles and node services that use it, and they wake 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar
 
 from rmctl.controllers.expansion import TEMPLATE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
@@ -25,8 +24,8 @@ Users = Sequence[Bundle | NodeService]
 
 
 class TemplateController:
-    kind: ClassVar[str] = "template"
-    places: ClassVar[bool] = False
+    kind = "template"
+    places = False
 
     def observe(self, resource: Template, reader: FleetReader) -> Users:
         """No users once the generation has been ready: their later rollouts are not about this template."""

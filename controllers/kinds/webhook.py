@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import condition
@@ -11,8 +9,8 @@ from rmctl.resources.kinds.webhook import Webhook
 
 
 class WebhookController:
-    kind: ClassVar[str] = "webhook"
-    places: ClassVar[bool] = False
+    kind = "webhook"
+    places = False
 
     def observe(self, resource: Webhook, reader: FleetReader) -> None:  # noqa: ARG002  the webhook is enough
         return None

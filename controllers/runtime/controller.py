@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.reader import Reader
@@ -17,8 +17,8 @@ V = TypeVar("V")
 class Controller(Protocol[R, V]):
     """The policy of one kind. With `places` it gets `Facts.seen`, from which its decisions can be replayed."""
 
-    kind: ClassVar[str]
-    places: ClassVar[bool]
+    kind: str
+    places: bool
 
     def observe(self, resource: R, reader: Any) -> V:
         """`reader` is the domain's: annotate it as `Reader`, or as the subclass that the controller needs."""

@@ -44,8 +44,6 @@ CONTROLLER = '''"""Lease: held until its time is over."""
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
@@ -56,8 +54,8 @@ from rmctl.resources.kinds.node import Node
 
 
 class LeaseController:
-    kind: ClassVar[str] = "lease"
-    places: ClassVar[bool] = False
+    kind = "lease"
+    places = False
     watches = (Watches(Node),)
 
     def observe(self, resource: Lease, reader: FleetReader) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of
@@ -53,8 +52,8 @@ class AlertView:
 
 
 class AlertController:
-    kind: ClassVar[str] = "alert"
-    places: ClassVar[bool] = False
+    kind = "alert"
+    places = False
 
     def observe(self, resource: Alert, reader: FleetReader) -> AlertView:
         spec = resource.spec

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import ClassVar
 
 from rmctl.controllers.expansion import Expected
 from rmctl.controllers.fleet.reader import FleetReader
@@ -34,8 +33,8 @@ JOBS_FINALIZER = "rmctl/jobs"
 
 
 class BundleController:
-    kind: ClassVar[str] = "bundle"
-    places: ClassVar[bool] = False
+    kind = "bundle"
+    places = False
     watches = BUNDLE_WATCHES
     hooks = Hooks(status=record_images)
 

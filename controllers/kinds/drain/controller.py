@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import ClassVar
 
 from rmctl.controllers.disruption import Urgency
 from rmctl.controllers.fleet import drains
@@ -33,8 +32,8 @@ class DrainController:
     It terminates nothing itself: the pass of the node does, once this drain is in the phase `terminating`.
     """
 
-    kind: ClassVar[str] = "drain"
-    places: ClassVar[bool] = True
+    kind = "drain"
+    places = True
     hooks = Hooks(spec=drains.sync_block)
 
     def observe(self, resource: Drain, reader: FleetReader) -> DrainView:

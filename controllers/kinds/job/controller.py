@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import ClassVar
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.reader import FleetReader
@@ -42,8 +41,8 @@ class JobController:
     them in the commit that gives the old instance up, so nothing is counted twice.
     """
 
-    kind: ClassVar[str] = "job"
-    places: ClassVar[bool] = True
+    kind = "job"
+    places = True
     watches = JOB_WATCHES
     hooks = JOB_HOOKS
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import ClassVar
 
 from rmctl.controllers import kept_volumes
 from rmctl.controllers.fleet.changes import Avoid, Vacant
@@ -45,8 +44,8 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 
 
 class NodeController:
-    kind: ClassVar[str] = "node"
-    places: ClassVar[bool] = False
+    kind = "node"
+    places = False
     watches = NODE_WATCHES
     hooks = NODE_HOOKS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, Claiming, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
@@ -65,8 +65,8 @@ class ReservationView:
 
 
 class ReservationController:
-    kind: ClassVar[str] = "reservation"
-    places: ClassVar[bool] = True
+    kind = "reservation"
+    places = True
     watches = RESERVATION_WATCHES
     hooks = RESERVATION_HOOKS
 

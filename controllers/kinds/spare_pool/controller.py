@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
 
 from rmctl.controllers.fleet.changes import AddNode, RequestDrain, TagSpare, Unconsumed
 from rmctl.controllers.fleet.reader import FleetReader
@@ -55,8 +54,8 @@ class SparePoolView:
 
 
 class SparePoolController:
-    kind: ClassVar[str] = "spare-pool"
-    places: ClassVar[bool] = True
+    kind = "spare-pool"
+    places = True
     watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
     """Its orders show in the fleet view before they are committed, as those of jobs do."""
 
