@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from rmctl.api.agents.messages import Hello
+from rmctl.controllers.machine_effects import LAUNCH_KEY
 from rmctl.resources.names import Ref
 from rmctl.store import nodes, resources
 from rmctl.store.auth import node_credentials
@@ -14,8 +15,6 @@ from rmctl.store.db.transaction import Tx
 
 DEFAULT_POOL = "default"
 MIN_CREDENTIAL = 40
-MACHINE_ORDER = "run/1"
-"""Key of the effect that starts the machine of a node."""
 NOT_KNOWN = "the node's credential or join token is not valid"
 
 
@@ -71,7 +70,7 @@ def _is_ordered_machine(tx: Tx, hello: Hello, machine_token: Callable[[str], str
     node = resources.find(tx, Ref("node", hello.node))
     if node is None or node.spec.provider == "agent" or nodes.facts(tx, hello.node) is not None:
         return False
-    return hmac.compare_digest(hello.join_token, machine_token(f"{node.uid}:{MACHINE_ORDER}"))
+    return hmac.compare_digest(hello.join_token, machine_token(f"{node.uid}:{LAUNCH_KEY}"))
 
 
 def _add_agent_labels(tx: Tx, hello: Hello) -> None:

@@ -14,7 +14,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, jobs
-from rmctl.cli.client.undoing import await_guards, created_lines
+from rmctl.cli.client.undoing import await_guards, created_lines, item_name
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import (
     FOUND_DIFFERENCES,
@@ -170,7 +170,7 @@ def _post(session: Session, path: str, body: dict[str, Any], manifests: Sequence
 
 def _print_changes(items: Sequence[Item], form: str, note: str) -> None:
     for item in items:
-        name = safe(_name(item))
+        name = safe(item_name(item))
         if form == "name":
             out(name)
             continue
@@ -183,12 +183,8 @@ def _print_changes(items: Sequence[Item], form: str, note: str) -> None:
             say(f"hint: {item['hint']}")
 
 
-def _name(item: Item) -> str:
-    return shown(str(item.get("kind")), str(item.get("key") or item.get("name")))
-
-
 def _kept_fields(item: Item) -> Iterator[str]:
-    return kept_lines(_name(item), item.get("kept") or ())
+    return kept_lines(item_name(item), item.get("kept") or ())
 
 
 def _target(session: Session, item: Item) -> Target:
@@ -201,7 +197,7 @@ def _next_after_apply(session: Session, items: Sequence[Item]) -> str:
     projects = {str(item["project"]) for item in changed if item.get("project")}
     if len(projects) > 1:
         return "Next: rmctl get resources -A"
-    what = f"{_name(changed[0])} -w" if len(changed) == 1 else "resources"
+    what = f"{item_name(changed[0])} -w" if len(changed) == 1 else "resources"
     return session.scope_commands(f"Next: rmctl get {what}", *projects)
 
 
@@ -358,7 +354,7 @@ def _with_jobs(items: Sequence[Item], only: Sequence[str]) -> list[Item]:
 
 def print_plan(items: Sequence[Item]) -> None:
     for item in items:
-        out(safe(f"{_name(item)} {PLANNED_OUTCOMES.get(str(item.get('outcome')), 'is valid')}"))
+        out(safe(f"{item_name(item)} {PLANNED_OUTCOMES.get(str(item.get('outcome')), 'is valid')}"))
         out_lines(f"  {safe(line)}" for line in change_lines(item))
         if item.get("restarts"):
             out(safe(f"restarts: {', '.join(map(str, item['restarts']))}"))

@@ -13,7 +13,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration, MigrationStatus, PhaseTimes
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.event import Event
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
@@ -69,8 +69,7 @@ class MigrationController:
 
 
 def _job_of(migration: Migration) -> Ref:
-    key = job_key(migration.spec.job)
-    return Ref("job", migration.spec.job if key is None else key.wire, migration.project)
+    return job_ref(migration.spec.job, migration.project)
 
 
 def _copied(migration: Migration, job: Job | None, now: float) -> MigrationStatus:

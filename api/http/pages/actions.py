@@ -23,10 +23,10 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import people, shown
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import stored_kind
+from rmctl.store.pauses import PAUSED
 
 MANAGER = "rmctl-verbs"
 """The field manager of the command line, whose changes these are like."""
-PAUSED = "rmctl/paused"
 NOT_PAUSED = ("job", "node")
 """A job is paused with its bundle; a node is cordoned instead."""
 DRY_RUN = {"dryRun": "All"}

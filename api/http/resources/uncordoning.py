@@ -18,7 +18,7 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import Ref, job_key, people
+from rmctl.resources.names import Ref, job_ref, people
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
@@ -74,7 +74,7 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
     """The jobs of the drain and of the node, by name. Once the drain is over, only those that still move."""
     node = drain.spec.node
     here = {claim.owner for claim in ledger.list_allocations(tx, node=node) if claim.owner.kind == "job"}
-    known = {Ref("job", _wire(one.job_id), one.project): one for one in drain.status.jobs}
+    known = {job_ref(one.job_id, one.project): one for one in drain.status.jobs}
     for ref in sorted(here | known.keys()):
         job = resources.find(tx, ref)
         if not isinstance(job, Job):
@@ -104,8 +104,3 @@ def _of_move(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> O
     if abort_moves and not past:
         return Outcome(job, f"stays on {node}: its move to {status.target_node} is aborted", move)
     return Outcome(job, f"moves on to {status.target_node}: its move has begun")
-
-
-def _wire(job: str) -> str:
-    key = job_key(job)
-    return job if key is None else key.wire

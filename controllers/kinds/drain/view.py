@@ -18,7 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.names import ROLES, Ref, job_key
+from rmctl.resources.names import ROLES, Ref, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING
 
 TERMINATE = "TerminateMachine"
@@ -51,7 +51,7 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
     claims = reader.allocations(node=drain.spec.node)
     owners = {claim.owner for claim in claims if not claim.service}
     here = {ref for ref in owners if ref.kind == "job"}
-    known = {Ref("job", _wire(one.job_id), one.project) for one in drain.status.jobs}
+    known = {job_ref(one.job_id, one.project) for one in drain.status.jobs}
     jobs = see_jobs(here, known, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
     return DrainView(
@@ -137,8 +137,3 @@ def _refusal(node: Node, reader: FleetReader) -> str:
         return ""
     rejected = (one for one in reader.effects(node.uid) if one.kind == TERMINATE and one.state == "rejected")
     return next((one.error or one.code or "no reason given" for one in rejected), "")
-
-
-def _wire(job: str) -> str:
-    key = job_key(job)
-    return job if key is None else key.wire
