@@ -8,7 +8,6 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from rmctl.controllers.legacy_runs import is_legacy_run
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import over_template, with_defaults
@@ -26,10 +25,13 @@ from rmctl.resources.validation import FieldError, Invalid, parse
 
 INSTANCE_FINALIZER = "rmctl/instance"
 """Stays on a job until none of its instances can be alive."""
+JOBS_FINALIZER = "rmctl/jobs"
+"""Stays on a bundle or a node service until all of its jobs are deleted."""
 BUNDLE_LABEL = "rmctl/bundle"
 ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
 TEMPLATE_LABEL = "rmctl/template"
+LEGACY_RUN_KEEP_MIB = 2048
 RULES = (
     "jobName",
     "template",
@@ -324,9 +326,24 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
         "separateFrom": sorted(rules.separate[job]) or None,
         "exclusive": entry.exclusive or None,
         "singleUse": entry.single_use or None,
-        "runToCompletion": entry.run_to_completion or is_legacy_run(spec, entry) or None,
+        "runToCompletion": entry.run_to_completion or _is_legacy_run(spec, entry) or None,
     }
     return {field: value for field, value in fields.items() if value is not None}
+
+
+def _is_legacy_run(spec: BundleSpec, entry: JobEntry) -> bool:
+    """Whether the bundle has exactly the shape sent by `rmctl run` clients that predate `runToCompletion`.
+
+    An explicit `runToCompletion` rules it out.
+    """
+    if entry.job_name != "run" or len(spec.jobs) != 1 or spec.delete_after_seconds is None:
+        return False
+    given = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    return (
+        given.keys() <= {"jobName", "command", "image", "node", "env", "log", "requirements"}
+        and given.get("log") == {"keepMiB": LEGACY_RUN_KEEP_MIB}
+        and (given.get("requirements") or {}).get("onRuntimeFailure") == "drop"
+    )
 
 
 def _pool(spec: BundleSpec, *, backup: bool) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
+from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, JOBS_FINALIZER, Expected
 from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_service, with_digest
@@ -44,8 +44,6 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
 from rmctl.store.specs.generations import record_images
 
-JOBS_FINALIZER = "rmctl/jobs"
-"""Stays on a node service until all of its jobs are deleted."""
 VERSION_LABEL = "rmctl/version"
 """The label of a job with the version of its service that it has."""
 MOST_LISTED = 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from rmctl.controllers.expansion import Expected
+from rmctl.controllers.expansion import JOBS_FINALIZER, Expected
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_bundle
 from rmctl.controllers.kinds.bundle import status as bundle_status
@@ -27,9 +27,6 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.store.specs.generations import record_images
-
-JOBS_FINALIZER = "rmctl/jobs"
-"""Stays on a bundle until all of its jobs are deleted."""
 
 
 class BundleController:

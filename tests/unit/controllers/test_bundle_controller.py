@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.bundle.controller import JOBS_FINALIZER
+from rmctl.controllers.expansion import JOBS_FINALIZER
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import BundleSpec

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.controllers.kinds.bundle.controller import JOBS_FINALIZER
+from rmctl.controllers.expansion import JOBS_FINALIZER
 from rmctl.controllers.kinds.bundle.view import Domain
 from rmctl.controllers.runtime.decision import Delete
 from tests.support.builders import a_job_entry
