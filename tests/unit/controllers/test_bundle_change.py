@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.expansion import expand
+from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.preview import preview
@@ -54,7 +54,9 @@ def run(store: Store, name: str, document: Document) -> None:
             job = resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid)
             ready = condition("Ready", True, "Running", "runs on a")
             resources.replace_status(
-                tx, job, JobStatus(phase="running", node="a", conditions=(ready,), run_fingerprint=made.run)
+                tx,
+                job,
+                JobStatus(phase="running", node="a", conditions=(ready,), run_fingerprint=run_fingerprint(made.spec)),
             )
             asked = made.spec.requirements
             ports, milli = asked.required_host_ports, round(asked.required_capacity * 1000)

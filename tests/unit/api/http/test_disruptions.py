@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.controllers.expansion import expand
+from rmctl.controllers.expansion import expand, run_fingerprint
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.bundle_change import fleet_after
 from rmctl.controllers.planning.drain_preview import preview_drain
@@ -59,7 +59,11 @@ class Site:
             for made, node in zip(expand("w", bundle.spec, {}), on, strict=True):
                 ready = (condition("Ready", True, "Running", f"runs on {node}"),)
                 status = JobStatus(
-                    phase="running", node=node, instance_id="i", run_fingerprint=made.run, conditions=ready
+                    phase="running",
+                    node=node,
+                    instance_id="i",
+                    run_fingerprint=run_fingerprint(made.spec),
+                    conditions=ready,
                 )
                 ref = Ref("job", made.key.wire, "default")
                 job = resources.create(tx, ref, made.document, labels=made.labels, owner=bundle.uid, status=status)
