@@ -191,8 +191,8 @@ def test_a_change_ends_a_stopped_job_that_it_would_restart() -> None:
 def test_a_change_back_to_the_spec_that_still_runs_restarts_nothing() -> None:
     """The old run goes on while the image of the new one cannot be pulled."""
     (old,), (new,) = (expand("ch", spec(a_job_entry("a", image=image)), {}) for image in ("nginx:1", "nginx:none"))
-    assert interruptions({new.key: new.spec}, [old], {new.key: old.run}) == ((), ())
-    assert interruptions({new.key: new.spec}, [old], {new.key: new.run}) == ((old.key,), ())
+    assert interruptions({new.key: new.spec}, [old], {new.key: run_fingerprint(old.spec)}) == ((), ())
+    assert interruptions({new.key: new.spec}, [old], {new.key: run_fingerprint(new.spec)}) == ((old.key,), ())
 
 
 def test_an_apply_takes_back_no_restart_that_a_job_was_asked_for() -> None:
