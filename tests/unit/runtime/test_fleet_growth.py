@@ -14,6 +14,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node.lifecycle import REST_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
+from rmctl.store.resource_rows import resource_of
 from tests.support.builders import a_bundle, a_job_entry
 
 FEW, MANY = 20, 200
@@ -70,5 +71,5 @@ def test_a_start_of_the_server_does_not_parse_running_jobs(tmp_path: Path) -> No
         server.run(FEW)
         profile = cProfile.Profile()
         profile.runcall(Fleet(server.store).hydrate)
-    parsed = [entry.callcount for entry in profile.getstats() if entry.code is resources.resource_of.__code__]
+    parsed = [entry.callcount for entry in profile.getstats() if entry.code is resource_of.__code__]
     assert parsed == [2], "the pool and its node"
