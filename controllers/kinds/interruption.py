@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Literal
+from typing import Literal
 
 from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.fleet.changes import Avoid, Block, CancelDrain, RequestDrain, Unblock
@@ -29,6 +29,7 @@ from rmctl.resources.kinds.interruption import (
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, people
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
@@ -78,28 +79,27 @@ class InterruptionView:
 class InterruptionController:
     """Follows a notice until the machine has gone, or has outlived the notice."""
 
-    kind: ClassVar[str] = "interruption"
-    places: ClassVar[bool] = False
+    kind = "interruption"
+    places = False
     watches = (Watches(Node, interruptions.of_node, on=("removal",)),)
     hooks = Hooks(spec=interruptions.sync_block, removal=interruptions.remove_block)
 
     def observe(self, resource: Interruption, reader: FleetReader) -> InterruptionView:
-        node = reader.find(Ref("node", resource.name))
+        node = reader.by_name(Node, resource.name)
         known = {hosted.ref for hosted in resource.status.jobs}
-        if not isinstance(node, Node):  # a terminated node can go before its last jobs were seen to leave
+        if node is None:  # a terminated node can go before its last jobs were seen to leave
             return InterruptionView(jobs=_find_jobs(known, reader))
-        pool = reader.find(Ref("pool", node.spec.pool))
-        drain = reader.find(Ref("drain", resource.name))
+        pool = reader.by_name(Pool, node.spec.pool)
         claims = (claim for claim in reader.allocations(node=resource.name) if not claim.service)
         owners = {claim.owner for claim in claims if claim.owner.kind == "job"}
         is_new_notice = resource.status.observed_generation != resource.generation
         return InterruptionView(
             node=node,
-            pool=pool if isinstance(pool, Pool) else None,
+            pool=pool,
             facts=reader.facts(resource.name),
             server_started_at=reader.server_started_at,
-            rule=pool.spec.interruption.rebalance if isinstance(pool, Pool) else "drain",
-            drain=drain if isinstance(drain, Drain) else None,
+            rule="drain" if pool is None else pool.spec.interruption.rebalance,
+            drain=reader.by_name(Drain, resource.name),
             blocks=tuple(reader.blocks(resource.name)),
             here=owners,
             living={one.uid for one in reader.instances(node=resource.name) if one.alive},
@@ -232,10 +232,6 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
         events=(Event("NodeInterruptionEnded", ENDS[outcome]),) if ends_now else (),
         wake=(view.node.ref,) if ends_now and view.node is not None else (),
     )
-
-
-def updated(status: InterruptionStatus, **fields: Any) -> InterruptionStatus:
-    return status.model_copy(update=fields)
 
 
 def _makes_drain(view: InterruptionView, status: InterruptionStatus) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import ClassVar
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.move_rules import is_past_return
@@ -14,7 +13,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration, MigrationStatus, PhaseTimes
-from rmctl.resources.names import Ref, job_key
+from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.event import Event
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
@@ -46,8 +45,8 @@ def _migrations_of(tx: Tx, job: Job) -> list[Ref]:
 class MigrationController:
     """Copies the state of the move from the row of the job, which alone decides on it."""
 
-    kind: ClassVar[str] = "migration"
-    places: ClassVar[bool] = False
+    kind = "migration"
+    places = False
     watches = (Watches(Job, _migrations_of, on=("removal",)),)
 
     def observe(self, resource: Migration, reader: FleetReader) -> MigrationView:
@@ -70,8 +69,7 @@ class MigrationController:
 
 
 def _job_of(migration: Migration) -> Ref:
-    key = job_key(migration.spec.job)
-    return Ref("job", migration.spec.job if key is None else key.wire, migration.project)
+    return job_ref(migration.spec.job, migration.project)
 
 
 def _copied(migration: Migration, job: Job | None, now: float) -> MigrationStatus:

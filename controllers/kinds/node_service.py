@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
 
 from rmctl.controllers.disruption import is_serving
-from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, Expected
+from rmctl.controllers.expansion import BUNDLE_LABEL, INSTANCE_FINALIZER, JOB_LABEL, JOBS_FINALIZER, Expected
 from rmctl.controllers.fleet.job_summary import summarized, summary_changed
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.image_pins import pin_service, with_digest
@@ -45,8 +44,6 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.validation import Invalid
 from rmctl.store.specs.generations import record_images
 
-JOBS_FINALIZER = "rmctl/jobs"
-"""Stays on a node service until all of its jobs are deleted."""
 VERSION_LABEL = "rmctl/version"
 """The label of a job with the version of its service that it has."""
 MOST_LISTED = 20
@@ -65,8 +62,8 @@ class ServiceView:
 
 
 class NodeServiceController:
-    kind: ClassVar[str] = "node-service"
-    places: ClassVar[bool] = False
+    kind = "node-service"
+    places = False
     watches = (
         Owns(Job, when=summary_changed, debounce_seconds=lambda service: 0.2 + service.status.desired / 1000),
         Watches(Node, on=("removal",)),
@@ -76,22 +73,19 @@ class NodeServiceController:
     hooks = Hooks(status=record_images)
 
     def observe(self, resource: NodeService, reader: FleetReader) -> ServiceView:
-        pools: dict[str, Pool | None] = {}
-        nodes = []
-        for node in reader.nodes(resource.spec.pool):
-            if not isinstance(node, Node):
-                continue
-            if node.spec.pool not in pools:
-                pool = reader.find(Ref("pool", node.spec.pool))
-                pools[node.spec.pool] = pool if isinstance(pool, Pool) else None
-            if not node.deleting and is_there(node.status) and selects(resource.spec, node, pools[node.spec.pool]):
-                nodes.append(node)
+        candidates = reader.nodes(resource.spec.pool)
+        pools = {name: reader.by_name(Pool, name) for name in {node.spec.pool for node in candidates}}
+        nodes = [
+            node
+            for node in candidates
+            if not node.deleting and is_there(node.status) and selects(resource.spec, node, pools[node.spec.pool])
+        ]
         name = template_name(resource.name, resource.spec)
-        template = reader.find(Ref("template", name, PROJECT))
-        used = [template] if isinstance(template, Template) and not template.deleting else []
+        template = reader.by_name(Template, name, PROJECT)
+        used = [template] if template is not None and not template.deleting else []
         return ServiceView(
             nodes,
-            {job.name: summarized(job) for job in reader.owned(resource.uid, "job") if isinstance(job, Job)},
+            {job.name: summarized(job) for job in reader.owned(Job, resource.uid)},
             {template.name: template.spec for template in used},
             used,
             observe_change(resource, used, reader),

@@ -6,7 +6,6 @@ The write itself wakes the bundles and node services that use it, and they wake 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar
 
 from rmctl.controllers.expansion import TEMPLATE_LABEL
 from rmctl.controllers.fleet.reader import FleetReader
@@ -25,16 +24,16 @@ Users = Sequence[Bundle | NodeService]
 
 
 class TemplateController:
-    kind: ClassVar[str] = "template"
-    places: ClassVar[bool] = False
+    kind = "template"
+    places = False
 
     def observe(self, resource: Template, reader: FleetReader) -> Users:
         """No users once the generation has been ready: their later rollouts are not about this template."""
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):
             return ()
-        jobs = reader.by_label("job", TEMPLATE_LABEL, resource.name, resource.project)
-        owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs if isinstance(job, Job)}))
+        jobs = reader.by_label(Job, TEMPLATE_LABEL, resource.name, resource.project)
+        owners = (reader.find(ref) for ref in sorted({_owner(job) for job in jobs}))
         return [owner for owner in owners if isinstance(owner, Bundle | NodeService)]
 
     def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import ClassVar
 
 from rmctl.controllers import kept_volumes
 from rmctl.controllers.fleet.changes import Avoid, Vacant
@@ -45,8 +44,8 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 
 
 class NodeController:
-    kind: ClassVar[str] = "node"
-    places: ClassVar[bool] = False
+    kind = "node"
+    places = False
     watches = NODE_WATCHES
     hooks = NODE_HOOKS
 
@@ -54,7 +53,7 @@ class NodeController:
         return observe(resource, reader)
 
     def decide(self, resource: Node, view: NodeView, facts: Facts) -> Decision:
-        builder = DecisionBuilder(resource, view, facts.now)
+        builder = DecisionBuilder(node=resource, view=view, now=facts.now)
         for step in STEPS:
             builder = step(builder)
         return builder.decision()
@@ -253,7 +252,7 @@ def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
         wake.append(view.interruption.ref)
     if kept_volumes.is_retained(builder.conditions) != kept_volumes.is_retained(node.status.conditions):
         wake.append(pool)
-    return changed(builder, wake=tuple(wake))
+    return builder.adding(wake=wake)
 
 
 STEPS: tuple[Step, ...] = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, Claiming, Preempt, Release
 from rmctl.controllers.fleet.reader import FleetReader
@@ -65,22 +65,20 @@ class ReservationView:
 
 
 class ReservationController:
-    kind: ClassVar[str] = "reservation"
-    places: ClassVar[bool] = True
+    kind = "reservation"
+    places = True
     watches = RESERVATION_WATCHES
     hooks = RESERVATION_HOOKS
 
     def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
-        pool = reader.find(Ref("pool", resource.spec.pool))
-        line = reader.line(resource.spec.pool, resource.ref)
         allocations = tuple(reader.allocations(uid=resource.uid))
         return ReservationView(
-            pool=pool if isinstance(pool, Pool) else None,
+            pool=reader.by_name(Pool, resource.spec.pool),
             allocations=allocations,
             lost=requests.lost_nodes(reader, allocations),
             fleet=reader.fleet(),
             scheduling=reader.scheduling(),
-            line=tuple(one for one in line if isinstance(one, Reservation)),
+            line=reader.line(resource.spec.pool, resource.ref),
             occupied=preempting.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
             asked_by=preempting.preempting(reader, resource) if allocations else (),
             jobs=requests.jobs_of(reader, resource, allocations),
