@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from rmctl.store.db import writer
 from tests.simulation.scheduler import Scheduler, SimSignal, SimTask
-
-writer.TURN_SECONDS = 0.0
-"""All tasks share one thread, so that none waits for a CPU turn."""
 
 
 class Simulated:
