@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
 
 from sqlalchemy import bindparam, exists, func, select
 
@@ -34,6 +35,8 @@ from rmctl.store.resource_rows import (
     with_texts,
 )
 from rmctl.store.specs import generations
+
+R = TypeVar("R", bound=AnyResource)
 
 _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.project, table.c.name)
 _all_of_kind = prepared(_all, key=["kind"])
@@ -73,6 +76,12 @@ def get(tx: Tx, ref: Ref) -> AnyResource:
         owner = None if kind is None or kind.owner_of is None else kind.owner_of(ref)
         raise NotFound(ref, owner if owner is not None and queue.count_bulk_with(tx, owner) else None)
     return found
+
+
+def by_name(tx: Tx, kind: type[R], name: str, project: str = "") -> R | None:
+    """As `find`, for a built-in kind, with its type."""
+    resource = find(tx, Ref(registry.BY_CLASS[kind].name, name, project))
+    return resource if isinstance(resource, kind) else None
 
 
 def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource, ...]:

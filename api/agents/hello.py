@@ -114,8 +114,8 @@ def accept_hello(
     streams.take(tx, hello.node, hello.boot_id, hello.uptime)
     node: Resource[NodeSpec, NodeStatus] = resources.get(tx, Ref("node", hello.node))
     _replace_reported_labels(tx, node, hello.inventory)
-    pool = resources.find(tx, Ref("pool", node.spec.pool))
-    limits = pool.spec.disconnect if isinstance(pool, Pool) else Disconnect()
+    pool = resources.by_name(tx, Pool, node.spec.pool)
+    limits = pool.spec.disconnect if pool else Disconnect()
     _store_facts(tx, hello, None if identity.joined else before, limits, epoch)
     restarted = before is not None and before.boot_id != hello.boot_id
     claims = ledger.list_job_claims(tx, hello.node)

@@ -31,8 +31,7 @@ class Reader:
         return resources.find(self._tx, ref)
 
     def by_name(self, kind: type[R], name: str, project: str = "") -> R | None:
-        resource = resources.find(self._tx, Ref(BY_CLASS[kind].name, name, project))
-        return resource if isinstance(resource, kind) else None
+        return resources.by_name(self._tx, kind, name, project)
 
     def by_label(self, kind: type[R], key: str, value: str, project: str | None = None) -> Sequence[R]:
         return _only(kind, resources.labelled(self._tx, BY_CLASS[kind].name, key, value, project))

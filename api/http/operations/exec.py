@@ -99,8 +99,8 @@ class ExecRoutes:
 
     async def _is_connecting(self, node: str) -> bool:
         """Whether a disconnected node may soon be back, as all are after a restart of the server."""
-        found = await self._threads.read(lambda tx: resources.find(tx, Ref("node", node)))
-        return isinstance(found, Node) and found.status.phase in CONNECTING_PHASES
+        found = await self._threads.read(lambda tx: resources.by_name(tx, Node, node))
+        return found is not None and found.status.phase in CONNECTING_PHASES
 
 
 def _choose_instance(tx: Tx, ref: Ref, command: tuple[str, ...], by: str) -> Instance:

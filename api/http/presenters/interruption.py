@@ -47,8 +47,8 @@ class InterruptionPresenter(Presenter[Interruption]):
 
     def explain(self, tx: Tx, _sources: Sources) -> Findings:
         node, status = self.resource.spec.node, self.resource.status
-        drain = resources.find(tx, Ref("drain", node))
-        drains = (cause_row(DrainPresenter(drain, tx.now)),) if isinstance(drain, Drain) else ()
+        drain = resources.by_name(tx, Drain, node)
+        drains = (cause_row(DrainPresenter(drain, tx.now)),) if drain else ()
         sections = [
             Section("drain", "Drain", drains),
             Section("moved-jobs", "Moved in time", tuple(Link(job_ref(job)) for job in status.moved_jobs)),

@@ -12,7 +12,6 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
-from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_price
 from rmctl.resources.records.backoff_groups import BackoffRow, group_backoffs
 from rmctl.resources.records.machine import BOOT_TIMEOUT
@@ -33,8 +32,8 @@ def awaited(tx: Tx, job: Job) -> Node | None:
     """The node whose instance the job is waiting for: its own, or the target of its move or update."""
     move = job.status.move
     name = (move.target_node if move is not None and not move.over else None) or job.status.node
-    node = resources.find(tx, Ref("node", name)) if name else None
-    return node if isinstance(node, Node) and is_awaited(tx, node) else None
+    node = resources.by_name(tx, Node, name) if name else None
+    return node if node and is_awaited(tx, node) else None
 
 
 def is_awaited(tx: Tx, node: Node) -> bool:
@@ -56,8 +55,8 @@ def _launch_steps(tx: Tx, node: Node) -> tuple[Row, ...]:
     if known is None:
         return ()
     launch = next((effect for effect in effects.list_of(tx, node.uid) if effect.kind == LAUNCH), None)
-    pool = resources.find(tx, Ref("pool", node.spec.pool))
-    instance = description_of(node, pool.spec if isinstance(pool, Pool) else None)
+    pool = resources.by_name(tx, Pool, node.spec.pool)
+    instance = description_of(node, pool.spec if pool else None)
     price = None if instance is None else instance.shape.price_per_hour
     place = node.spec.zone or node.spec.subnet or node.spec.region
     machine = f"{node.spec.instance_type} of {node.spec.provider}{f' in {place}' if place else ''}"
@@ -114,13 +113,12 @@ def backoffs(pool: Pool | None) -> Section:
 
 
 def backoffs_for(tx: Tx, job: Job) -> Section:
-    pool = resources.find(tx, Ref("pool", job.spec.pool))
-    return backoffs(pool if isinstance(pool, Pool) else None)
+    return backoffs(resources.by_name(tx, Pool, job.spec.pool))
 
 
 def console(tx: Tx, pool_name: str, node: Node | None = None) -> Section:
     """The last console lines of this node, or else of an instance whose tier is avoided because of it."""
-    pool = resources.find(tx, Ref("pool", pool_name))
+    pool = resources.by_name(tx, Pool, pool_name)
     timed_out = {entry.tier for entry in machines.sold_out_places(tx, pool_name) if entry.code == BOOT_TIMEOUT}
     if pool is None or not (timed_out or node):
         return Section("console", "", ())
@@ -134,8 +132,8 @@ def console(tx: Tx, pool_name: str, node: Node | None = None) -> Section:
 
 
 def _tier(tx: Tx, node: Node) -> Tier | None:
-    pool = resources.find(tx, Ref("pool", node.spec.pool))
-    return pool.spec.tier(node.spec.tier or "") if isinstance(pool, Pool) else None
+    pool = resources.by_name(tx, Pool, node.spec.pool)
+    return pool.spec.tier(node.spec.tier or "") if pool else None
 
 
 def _ago(tx: Tx, at: float) -> str:

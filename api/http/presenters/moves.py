@@ -14,7 +14,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import MOVE_ENDS, Job, MovePhase
 from rmctl.resources.kinds.migration import Migration, MigrationStatus, PhaseTimes, Strategy
-from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.names import job_ref
 from rmctl.resources.records.event import AUDIT, CHRONICLE
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
@@ -61,10 +61,10 @@ def timing(phase: PhaseTimes, now: float) -> tuple[str, str]:
 
 def evacuations(tx: Tx, node: str) -> Iterator[DrainPresenter | InterruptionPresenter]:
     """The node's interruption and drain, unless they are over."""
-    interruption, drain = (resources.find(tx, Ref(kind, node)) for kind in ("interruption", "drain"))
-    if isinstance(interruption, Interruption) and interruption.status.outcome is None:
+    interruption, drain = resources.by_name(tx, Interruption, node), resources.by_name(tx, Drain, node)
+    if interruption and interruption.status.outcome is None:
         yield InterruptionPresenter(interruption, tx.now)
-    if isinstance(drain, Drain) and not drain.status.over:
+    if drain and not drain.status.over:
         yield DrainPresenter(drain, tx.now)
 
 
@@ -81,8 +81,7 @@ def must_leave(tx: Tx, job: Job) -> Section:
 
 def find_migration(tx: Tx, job: Job) -> Migration | None:
     name = job.status.migration
-    migration = None if name is None else resources.find(tx, Ref("migration", name, job.project))
-    return migration if isinstance(migration, Migration) else None
+    return None if name is None else resources.by_name(tx, Migration, name, job.project)
 
 
 def lacks_target(job: Job) -> bool:
@@ -98,8 +97,8 @@ def _strategy(status: MigrationStatus) -> Strategy:
 
 
 def _running_drain(tx: Tx, node: str | None) -> Drain | None:
-    drain = resources.find(tx, Ref("drain", node)) if node else None
-    return drain if isinstance(drain, Drain) and drain.runs else None
+    drain = resources.by_name(tx, Drain, node) if node else None
+    return drain if drain and drain.runs else None
 
 
 def _creator(tx: Tx, migration: Migration) -> str:

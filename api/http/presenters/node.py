@@ -188,14 +188,14 @@ def _drain_advice(tx: Tx, node: Node, preview: DrainPlanner) -> tuple[str, ...]:
     """Empty unless a drain would move all jobs of this instance to the pool's fixed tier, and lose nothing."""
     if node.spec.provider == "agent" or not node.status.jobs or node.status.no_schedule:
         return ()
-    pool = resources.find(tx, Ref("pool", node.spec.pool))
-    fixed = pool.spec.fixed_tier if isinstance(pool, Pool) else None
+    pool = resources.by_name(tx, Pool, node.spec.pool)
+    fixed = pool.spec.fixed_tier if pool else None
     if fixed is None:
         return ()
     drain = preview(tx, (node.name,), DrainSpec(node=node.name))
     names = sorted({job["target"] or "" for job in drain["jobs"]})
-    targets = [resources.find(tx, Ref("node", name)) if name else None for name in names]
-    on_fixed = all(isinstance(target, Node) and target.spec.tier in (None, fixed.name) for target in targets)
+    targets = [resources.by_name(tx, Node, name) if name else None for name in names]
+    on_fixed = all(target and target.spec.tier in (None, fixed.name) for target in targets)
     if not names or not on_fixed or drain["warnings"]:
         return ()
     return (f"its jobs fit on {', '.join(names)} in tier {fixed.name}; a drain moves them and terminates the instance",)

@@ -31,8 +31,8 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
     """Raises a problem if the job does not exist or cannot be moved now, or if the target cannot be its node."""
     spec = MigrationSpec.model_validate(document)
     key = job_key(spec.job)
-    job = None if key is None else resources.find(tx, Ref("job", key.wire, ref.project))
-    if not isinstance(job, Job):
+    job = None if key is None else resources.by_name(tx, Job, key.wire, ref.project)
+    if job is None:
         raise invalid([FieldError("spec.job", f'no job "{spec.job}" in project {ref.project}', "rmctl get jobs")], ref)
     if job.spec.node_service:
         raise conflict(job.ref, f"stays on {job.spec.node}: {job.belongs_to} has one copy on each node")
@@ -54,8 +54,8 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
 def _target_errors(tx: Tx, job: Job, target: str | None) -> list[FieldError]:
     if target is None:
         return []
-    node = resources.find(tx, Ref("node", target))
-    if not isinstance(node, Node):
+    node = resources.by_name(tx, Node, target)
+    if node is None:
         return [FieldError("spec.targetNodeId", f'no node "{target}"', "rmctl get nodes")]
     if node.spec.pool != job.spec.pool:
         problem = f"{target} is in pool {node.spec.pool}, and the job runs in pool {job.spec.pool}"

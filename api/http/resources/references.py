@@ -153,9 +153,9 @@ def interrupted_jobs(tx: Tx, written: Stored, lookups: Lookups) -> Interrupted:
 def _left_nodes(tx: Tx, service: Stored) -> Iterator[AffectedJob]:
     """The jobs of a node service on nodes that it does not select any more."""
     for job in _jobs(tx, service.uid):
-        node = resources.find(tx, Ref("node", job.spec.node or ""))
-        pool = resources.find(tx, Ref("pool", job.spec.pool))
-        if isinstance(node, Node) and not selects(service.spec, node, pool if isinstance(pool, Pool) else None):
+        node = resources.by_name(tx, Node, job.spec.node or "")
+        pool = resources.by_name(tx, Pool, job.spec.pool)
+        if node and not selects(service.spec, node, pool):
             yield AffectedJob(people(job.name), node.name, _volumes(job))
 
 

@@ -45,8 +45,7 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
         at = rfc3339(float(int(node.status.terminate.issued_at)))
         requested = f"the termination of its instance was requested at {at}"
         raise conflict(node.ref, f"{requested}, and cannot be cancelled: `rmctl why {node.ref}` shows its progress")
-    found = resources.find(tx, Ref("drain", name))
-    drain = found if isinstance(found, Drain) else None
+    drain = resources.by_name(tx, Drain, name)
     closed = any(row.reason in (DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
     if not closed and (drain is None or not drain.runs):
         return {"node": name, "outcome": "unchanged", "jobs": []}
