@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
@@ -12,12 +11,11 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.merge import same
 from rmctl.resources.model import spelled
-from rmctl.resources.resource import Resource
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations, undo_guards
 from rmctl.store.specs.undo_guards import Guard, Member
 
-Stored = Resource[Any, Any]
 MAX_TIMEOUT_SECONDS = 366 * 86_400
 NOT_UNDONE = ("restartedAt",)
 """Fields of a spec that ask for something once. An undo leaves them as they are."""
@@ -41,14 +39,14 @@ def read_undo_timeout(field: object) -> float | None:
             raise bad_request(f'undoOnFailure: expected {{"timeoutSeconds": NUMBER}}, got {spelled(field)}')
 
 
-def guard_rollout(tx: Tx, caller: Caller, resource: Stored) -> None:
+def guard_rollout(tx: Tx, caller: Caller, resource: AnyResource) -> None:
     """Guard the generation that was just written over an earlier one, if it has `onFailure: undo`."""
     if _undoes_on_failure(resource) and not _is_restart(tx, resource):
         undo_guards.create(tx, _guard(_rollout_guard_id(resource), caller, [_member(resource, changed=True)]))
 
 
 def guard_batch(
-    tx: Tx, caller: Caller, written: Sequence[tuple[Stored, bool]], timeout_seconds: float | None
+    tx: Tx, caller: Caller, written: Sequence[tuple[AnyResource, bool]], timeout_seconds: float | None
 ) -> list[str]:
     """The ids of the guards that decide a batch's fate. With a timeout, one guard is opened for the whole batch.
 
@@ -68,20 +66,20 @@ def guard_batch(
     return [guard.id]
 
 
-def _undoes_on_failure(resource: Stored) -> bool:
+def _undoes_on_failure(resource: AnyResource) -> bool:
     return isinstance(resource, Bundle | NodeService) and resource.spec.update.on_failure == "undo"
 
 
-def _is_restart(tx: Tx, resource: Stored) -> bool:
+def _is_restart(tx: Tx, resource: AnyResource) -> bool:
     previous = next((old for old in generations.of(tx, resource.uid) if old.number < resource.generation), None)
     return previous is not None and same(undone_fields(previous.document), undone_fields(resource.document))
 
 
-def _rollout_guard_id(resource: Stored) -> str:
+def _rollout_guard_id(resource: AnyResource) -> str:
     return f"{resource.uid}.{resource.generation}"
 
 
-def _member(resource: Stored, *, changed: bool) -> Member:
+def _member(resource: AnyResource, *, changed: bool) -> Member:
     return Member(ref=resource.ref, uid=resource.uid, generation=resource.generation, changed=changed)
 
 

@@ -17,7 +17,7 @@ from rmctl.api.http.resources.endpoints import included_objects, read_watch, wri
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.tables import Include, object_of, of_rows
 from rmctl.api.http.resources.uncordoning import uncordon
-from rmctl.api.http.resources.writes import Patch, Stored
+from rmctl.api.http.resources.writes import Patch
 from rmctl.api.http.services import Services
 from rmctl.api.http.summary import condition
 from rmctl.api.http.threads import Hub, Threads
@@ -32,6 +32,7 @@ from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
 METADATA_FIELDS = ("labels", "annotations", "uid", "resourceVersion")
 """The metadata that a patch of a core node may contain: labels, annotations and preconditions."""
@@ -211,7 +212,7 @@ def no_pods() -> Problem:
 def node_patch(change: Callable[[Document], Document]) -> Patch:
     """The patch of a node that corresponds to the `change` of its core node."""
 
-    def patch(_tx: Tx, live: Stored) -> tuple[Submission, Document]:
+    def patch(_tx: Tx, live: AnyResource) -> tuple[Submission, Document]:
         drained = any(row.reason == DRAINING for row in live.status.no_schedule)
         before = _editable_core_node(live, {"unschedulable": True} if live.spec.cordoned or drained else {})
         after = change(before)
@@ -243,7 +244,7 @@ def node_patch(change: Callable[[Document], Document]) -> Patch:
     return patch
 
 
-def _editable_core_node(live: Stored, spec: Document) -> Document:
+def _editable_core_node(live: AnyResource, spec: Document) -> Document:
     metadata = {"name": live.name, "labels": dict(live.labels), "annotations": dict(live.annotations)}
     return {"kind": "Node", "apiVersion": "v1", "metadata": metadata, "spec": spec}
 

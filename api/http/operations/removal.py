@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -15,13 +13,11 @@ from rmctl.api.http.resources.references import warn_of_lost_volumes
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.resources.resource import Resource
 from rmctl.store import effects, nodes, resource_rows, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import removal
-
-Stored = Resource[Any, Any]
+from rmctl.store.resource_rows import AnyResource
 
 
 class RemovalRoutes:
@@ -59,7 +55,7 @@ def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Docume
     return {"kind": "Removal", "apiVersion": "rmctl/v1", "for": str(ref), "uid": live.uid, "left": left}, warnings
 
 
-def _remove_one(tx: Tx, resource: Stored, reason: str, by: str) -> list[Document]:
+def _remove_one(tx: Tx, resource: AnyResource, reason: str, by: str) -> list[Document]:
     """Remove one resource and release its capacity. Returns the effects and processes that may be left of it."""
     left: list[Document] = [
         {"effect": effect.id, "kind": effect.kind, "target": effect.target, "state": effect.state}

@@ -36,13 +36,12 @@ from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.registry import kind_named
-from rmctl.resources.resource import Resource
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations, managed_fields, undo_guards
 from rmctl.store.specs.generations import Deleted, Generation
 
-Stored = Resource[Any, Any]
 KEYS = ("resources", "dryRun")
 ITEM_KEYS = ("kind", "name", "project", "to", "from")
 MAX_RESOURCES = 5000
@@ -65,7 +64,7 @@ class Step:
     """A resource and the generation that it goes back to. `live` is None if it was deleted."""
 
     ref: Ref
-    live: Stored | None
+    live: AnyResource | None
     deleted: Deleted | None
     target: Generation
 
@@ -247,7 +246,7 @@ def _numbered(ref: Ref, known: Sequence[Generation], number: int, present: int |
     return found
 
 
-def _present(tx: Tx, live: Stored, known: Sequence[Generation]) -> Generation:
+def _present(tx: Tx, live: AnyResource, known: Sequence[Generation]) -> Generation:
     """The present generation, which the history lacks if an older version of rmctl stored it."""
     if known and known[0].number == live.generation:
         return known[0]
@@ -255,7 +254,7 @@ def _present(tx: Tx, live: Stored, known: Sequence[Generation]) -> Generation:
     return Generation(live.generation, live.document, owners, "", None, None, None, "", None, None)
 
 
-def _newest_ready(live: Stored, known: Sequence[Generation]) -> Generation:
+def _newest_ready(live: AnyResource, known: Sequence[Generation]) -> Generation:
     """The newest generation that became ready, was not undone, and has another spec."""
     earlier = [generation for generation in known if generation.number < live.generation]
     if not earlier:
@@ -301,7 +300,9 @@ def _restore(tx: Tx, step: Step, deleted: Deleted, options: WriteOptions, lookup
     return written.with_warnings(warn_of_empty_volumes(tx, written.resource, lookups))
 
 
-def _replace(tx: Tx, live: Stored, target: Generation, options: WriteOptions, lookups: References) -> writes.Written:
+def _replace(
+    tx: Tx, live: AnyResource, target: Generation, options: WriteOptions, lookups: References
+) -> writes.Written:
     once = {key: live.document[key] for key in NOT_UNDONE if key in live.document}
     annotations = dict(live.annotations)
     applied = [one.get("annotations", {}).get(field_ownership.LAST_APPLIED) for one in target.owners.values()]
@@ -333,7 +334,7 @@ def _owned_again(now: Document, then: Document, annotations: Document) -> Docume
     return {**kept, "spec": spec} if spec or "spec" in now else kept
 
 
-def _changed_templates(tx: Tx, live: Stored, target: Generation) -> Iterator[str]:
+def _changed_templates(tx: Tx, live: AnyResource, target: Generation) -> Iterator[str]:
     """A warning for each template of a bundle that is not as it was when the earlier spec was written."""
     if live.ref.kind != "bundle" or target.at is None:
         return
@@ -368,7 +369,7 @@ def history_document(tx: Tx, ref: Ref) -> Document:
     return document
 
 
-def _generation_document(generation: Generation, older: Generation | None, live: Stored | None) -> Document:
+def _generation_document(generation: Generation, older: Generation | None, live: AnyResource | None) -> Document:
     present = live is not None and generation.number == live.generation
     document: Document = {"generation": generation.number, "present": present, "by": generation.written_by}
     if generation.at is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, get_args
+from typing import get_args
 
 from rmctl.controllers.template_rollouts import stage_of
 from rmctl.resources import conditions
@@ -15,19 +15,17 @@ from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.rollout import SuspensionReason
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.names import Ref, shown
-from rmctl.resources.resource import Resource
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations
 from rmctl.store.specs.undo_guards import Guard, Member, Outcome
-
-Stored = Resource[Any, Any]
 
 
 @dataclass(frozen=True)
 class Observed:
     member: Member
-    live: Stored | None
+    live: AnyResource | None
     """None if it was deleted, or is being deleted."""
     stale: bool = False
     """Its conditions are about an earlier generation of its template."""
@@ -65,13 +63,13 @@ def _observe(tx: Tx, member: Member) -> Observed:
     return Observed(member, live, _is_stale(tx, live), _suspension(tx, live))
 
 
-def _is_stale(tx: Tx, resource: Stored) -> bool:
+def _is_stale(tx: Tx, resource: AnyResource) -> bool:
     used = resource.status.templates if isinstance(resource, Bundle | NodeService) else {}
     templates = (resources.find(tx, Ref("template", name, resource.project or PROJECT)) for name in used)
     return any(template is not None and template.generation != used[template.name] for template in templates)
 
 
-def _suspension(tx: Tx, resource: Stored) -> SuspensionReason | None:
+def _suspension(tx: Tx, resource: AnyResource) -> SuspensionReason | None:
     """A template is suspended if all of the rollouts that it is waiting for are."""
     if resource.status.observed_generation != resource.generation:
         return None
@@ -125,20 +123,20 @@ def _superseded(state: Observed) -> str | None:
     return None
 
 
-def _current(resource: Stored, type_: str) -> Condition | None:
+def _current(resource: AnyResource, type_: str) -> Condition | None:
     condition = conditions.find(resource.status.conditions, type_)
     return condition if condition is not None and condition.observed_generation == resource.generation else None
 
 
-def _is_ready(resource: Stored) -> bool:
+def _is_ready(resource: AnyResource) -> bool:
     return generations.ready_since(resource) is not None
 
 
-def _is_halted(resource: Stored) -> bool:
+def _is_halted(resource: AnyResource) -> bool:
     return isinstance(resource, Bundle | NodeService) and resource.status.rollout.halt is not None
 
 
-def _describe_stall(resource: Stored, stall: Condition) -> str:
+def _describe_stall(resource: AnyResource, stall: Condition) -> str:
     """After a halt, `Stalled` recommends `rmctl undo`, which would now go back too far."""
     halt = resource.status.rollout.halt if isinstance(resource, Bundle | NodeService) else None
     if halt is not None:
@@ -147,10 +145,10 @@ def _describe_stall(resource: Stored, stall: Condition) -> str:
     return f"{_name(resource)} is stalled ({stall.reason}): {(ready or stall).message}"
 
 
-def _why(resource: Stored) -> str:
+def _why(resource: AnyResource) -> str:
     ready = _current(resource, "Ready")
     return "" if ready is None else f": {', '.join(filter(None, (ready.reason, ready.message)))}"
 
 
-def _name(resource: Stored) -> str:
+def _name(resource: AnyResource) -> str:
     return shown(resource.ref.kind, resource.key)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import for_limited_caller
 from rmctl.api.http.explain.why import build_report
@@ -32,9 +32,9 @@ from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.event import CHRONICLE
 from rmctl.resources.records.messages import scoped, shortened
 from rmctl.resources.registry import stored_kind
-from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations
 
 MAX_EVENTS = 50
@@ -44,7 +44,6 @@ MAX_CHANGES = 5
 MAX_VALUE_LENGTH = 300
 REPLACED_SECTIONS = frozenset({"conditions", "events", "effects", "children", "capacity", "exits", "output"})
 """The ids of the report's sections for which the page has a longer or graphical version."""
-Stored = Resource[Any, Any]
 
 
 class Cell(NamedTuple):
@@ -132,7 +131,7 @@ class Detail(NamedTuple):
 
 
 def detail(
-    tx: Tx, lines: Lines, resource: Stored, explanation: Explanation | None, named: Sequence[Named] = ()
+    tx: Tx, lines: Lines, resource: AnyResource, explanation: Explanation | None, named: Sequence[Named] = ()
 ) -> Detail:
     report = build_report(
         tx, resource, Sources(explanation, list_pool=partial(_list_pool, lines), announces_pause=True)
@@ -187,13 +186,13 @@ def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:
     return rows(lines.of("node")), rows(lines.pending_jobs)
 
 
-def _owner(tx: Tx, resource: Stored) -> tuple[str, str]:
+def _owner(tx: Tx, resource: AnyResource) -> tuple[str, str]:
     """Name and address; both empty without an owner."""
     owner = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
     return ("", "") if owner is None else (shown(owner.ref.kind, owner.key), address(*owner.ref))
 
 
-def _facts(resource: Stored, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:
+def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:
     reported = (*report.facts, *report.more_facts)
     facts = (
         *columns,
@@ -204,7 +203,7 @@ def _facts(resource: Stored, report: Report, columns: Sequence[Fact]) -> tuple[F
     return tuple(fact for fact in facts if fact.text)
 
 
-def _changes(tx: Tx, resource: Stored) -> tuple[Change, ...]:
+def _changes(tx: Tx, resource: AnyResource) -> tuple[Change, ...]:
     """The latest edits of the spec. The jobs of a bundle have no history of their own."""
     changes = []
     for new, old in pairwise(generations.of(tx, resource.uid)[: MAX_CHANGES + 1]):
@@ -232,7 +231,7 @@ def _cell(text: str) -> Cell:
     return Cell(str(text), address(*text.ref) if isinstance(text, Link) else "")
 
 
-def _conditions(resource: Stored, now: float) -> tuple[Condition, ...]:
+def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:
     return tuple(
         Condition(c.type, c.status, c.reason, format_age(now - c.last_transition_time), c.message)
         for c in resource.status.conditions

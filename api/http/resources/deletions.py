@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from rmctl.api.http.problems import Problem, being_deleted
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.messages import ask_administrator, scoped
-from rmctl.resources.resource import Resource
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
-Stored = Resource[Any, Any]
 MAX_NAMED_USERS = 5
 
 
-def still_deleting(tx: Tx, resource: Stored, caller: Caller | None) -> Problem:
+def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Problem:
     """The 409 for a write to a resource that is being deleted, with what the deletion is waiting for."""
     ref, since = resource.ref, resource.deletion_timestamp
     assert since is not None
@@ -31,7 +28,7 @@ def still_deleting(tx: Tx, resource: Stored, caller: Caller | None) -> Problem:
     return being_deleted(ref, since, hint=f"rmctl wait {shown(ref.kind, resource.key)} --for=delete")
 
 
-def warn_of_template_users(tx: Tx, deleted: Stored, caller: Caller) -> tuple[str, ...]:
+def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tuple[str, ...]:
     """A warning if the deleted resource is a template that bundles or node services use."""
     if deleted.ref.kind != "template":
         return ()

@@ -28,6 +28,7 @@ from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
 ROOT = "/apis/rmctl/v1"
 Warnings = tuple[str, ...]
@@ -320,7 +321,7 @@ def is_dry_run(request: Request, options: Document) -> bool:
     return write_options(request).dry_run or bool(asked)
 
 
-def deletion_status(was: writes.Stored) -> Document:
+def deletion_status(was: AnyResource) -> Document:
     """The response for a resource that was removed at once."""
     details = {"name": was.name, "group": "rmctl", "kind": was.ref.kind, "uid": was.uid}
     return {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details}

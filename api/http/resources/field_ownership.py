@@ -8,16 +8,15 @@ from typing import Any, NamedTuple
 
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.resource import Resource
 from rmctl.resources.wire import API_VERSION
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import managed_fields
 
 CLIENT_SIDE, SERVER_SIDE = "kubectl-client-side-apply", "kubectl"
 """The field managers that kubectl uses for the two ways to apply."""
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 Owners = Mapping[str, Document]
-Stored = Resource[Any, Any]
 
 
 class KeptField(NamedTuple):
@@ -29,7 +28,7 @@ class KeptField(NamedTuple):
     manager: str
 
 
-def owned_fields(resource: Resource[Any, Any]) -> Document:
+def owned_fields(resource: AnyResource) -> Document:
     """The parts of a resource that field managers can own."""
     return {
         "spec": resource.document,
@@ -108,7 +107,7 @@ def _take_away(tx: Tx, uid: str, others: Mapping[str, Document], paths: tuple[me
             managed_fields.put(tx, uid, name, left)
 
 
-def migrate_client_side_apply(live: Stored, owners: Owners, manager: str) -> Owners:
+def migrate_client_side_apply(live: AnyResource, owners: Owners, manager: str) -> Owners:
     """Give the fields of client-side apply to the server-side manager, when kubectl begins to apply on the server.
 
     These are the fields that the annotation names and that nobody has changed since.
@@ -133,7 +132,7 @@ def migrate_client_side_apply(live: Stored, owners: Owners, manager: str) -> Own
     }
 
 
-def update_last_applied(live: Stored, manager: str, desired: Document, merged: Document) -> Document:
+def update_last_applied(live: AnyResource, manager: str, desired: Document, merged: Document) -> Document:
     """Update the annotation of client-side apply in the merged fields, so that kubectl can go back to that."""
     if manager != SERVER_SIDE or LAST_APPLIED not in live.annotations:
         return merged

@@ -14,7 +14,7 @@ from rmctl.api.http import envelope, json_yaml
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Problem, bad_request, translate
 from rmctl.api.http.resources.strategic_merge import BadPatch, MergeKeys, apply_strategic_patch
-from rmctl.api.http.resources.writes import Patch, Stored
+from rmctl.api.http.resources.writes import Patch
 from rmctl.resources import canonical_json, merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
@@ -22,6 +22,7 @@ from rmctl.resources.model import MERGE_KEY, spelled
 from rmctl.resources.validation import Invalid
 from rmctl.resources.wire import to_wire
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
 MERGE = "application/merge-patch+json"
 STRATEGIC = "application/strategic-merge-patch+json"
@@ -37,7 +38,7 @@ def read_patch(media: str, body: Any, kind: Kind) -> Patch:
     """Read the body of a patch that is not an apply patch. Raises a 400 problem."""
     change = read_change(media, body, merge_keys(kind))
 
-    def patch(_tx: Tx, live: Stored) -> tuple[Submission, Document]:
+    def patch(_tx: Tx, live: AnyResource) -> tuple[Submission, Document]:
         before = to_wire(live)
         after = change(before)
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rmctl.controllers.admission import Lookups, expected
 from rmctl.controllers.expansion import interruptions, template_names
@@ -16,14 +16,14 @@ from rmctl.resources.kinds.job_entry import Work
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, Ref, people, shown
-from rmctl.resources.resource import Resource, Spec
+from rmctl.resources.resource import Spec
 from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
-Stored = Resource[Any, Any]
 EXPERIMENTS = "experiments"
 """The names of the experiments that the settings enable, in the table `meta`. A server writes them when it starts."""
 RUNNING_PHASES = ("starting", "running")
@@ -127,7 +127,7 @@ def _listed_volumes(jobs: Iterable[AffectedJob]) -> str:
     return _listed([f"{name} of {job.job}" for job in jobs for name in job.volumes])
 
 
-def interrupted_jobs(tx: Tx, written: Stored, lookups: Lookups) -> Interrupted:
+def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrupted:
     """The running jobs that a changed bundle or template interrupts."""
     match written.ref.kind:
         case "bundle":
@@ -150,7 +150,7 @@ def interrupted_jobs(tx: Tx, written: Stored, lookups: Lookups) -> Interrupted:
             return UNINTERRUPTED
 
 
-def _left_nodes(tx: Tx, service: Stored) -> Iterator[AffectedJob]:
+def _left_nodes(tx: Tx, service: AnyResource) -> Iterator[AffectedJob]:
     """The jobs of a node service on nodes that it does not select any more."""
     for job in _jobs(tx, service.uid):
         node = resources.by_name(tx, Node, job.spec.node or "")
@@ -159,13 +159,13 @@ def _left_nodes(tx: Tx, service: Stored) -> Iterator[AffectedJob]:
             yield AffectedJob(people(job.name), node.name, _volumes(job))
 
 
-def stopped_jobs(tx: Tx, written: Stored) -> tuple[str, ...]:
+def stopped_jobs(tx: Tx, written: AnyResource) -> tuple[str, ...]:
     """The jobs of a bundle, or the job itself, that stay down after `rmctl stop`, by the names that people use."""
     jobs = resources.children(tx, written.uid) if written.ref.kind == "bundle" else (written,)
     return tuple(people(job.name) for job in jobs if isinstance(job, Job) and job.document.get("active") is False)
 
 
-def _interrupted_by_bundle(tx: Tx, bundle: Stored, lookups: Lookups) -> Interrupted:
+def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Interrupted:
     try:
         new_jobs = expected(bundle.ref, bundle.spec, lookups)
     except Invalid:
@@ -193,7 +193,7 @@ def _interrupted_by_bundle(tx: Tx, bundle: Stored, lookups: Lookups) -> Interrup
     return Interrupted(affected((*found.restarts, *users)), affected(found.ends), affected(deleted))
 
 
-def warn_of_lost_volumes(tx: Tx, deleted: Stored) -> tuple[str, ...]:
+def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
     """A warning if the jobs of a deleted resource have data, which is deleted with them."""
     volumes = _listed_volumes(AffectedJob(people(job.name), "", _volumes(job)) for job in _jobs(tx, deleted.uid))
     if not volumes:
@@ -202,7 +202,7 @@ def warn_of_lost_volumes(tx: Tx, deleted: Stored) -> tuple[str, ...]:
     return (f"{shown(*deleted.ref[:2])}: its volumes are deleted with it: {volumes}{stop}",)
 
 
-def warn_of_empty_volumes(tx: Tx, restored: Stored, lookups: Lookups) -> tuple[str, ...]:
+def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
     """A warning if jobs of a restored bundle had data before its deletion. Those that are still stopping lose it."""
     if restored.ref.kind != "bundle":
         return ()

@@ -18,15 +18,14 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, job_key, people
 from rmctl.resources.registry import BY_NAME, KINDS
-from rmctl.resources.resource import Resource
 from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.resources.wire import to_wire
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
+from rmctl.store.resource_rows import AnyResource
 
-Stored = Resource[Any, Any]
 IMMUTABLE: Mapping[str, tuple[str, ...]] = {
     "node": ("pool",),
     "migration": ("job", "strategy", "targetNodeId", "overrideReservation", "force"),
@@ -40,7 +39,7 @@ UNCONDITIONAL = "to write it anyway, remove metadata.uid and metadata.resourceVe
 STEP = re.compile(r"\.?([^.\[\]]+)|\[(\d+)\]")
 
 
-def check_preconditions(live: Stored | None, submission: Submission) -> None:
+def check_preconditions(live: AnyResource | None, submission: Submission) -> None:
     """Raises a conflict if the client refers to an earlier resource of this name, or to an older version."""
     ref = submission.ref
     if submission.uid and live is None:
@@ -53,7 +52,7 @@ def check_preconditions(live: Stored | None, submission: Submission) -> None:
         raise stale(ref, version, None if live is None else live.resource_version, hint=UNCONDITIONAL)
 
 
-def ignored_fields(live: Stored | None, submission: Submission) -> list[str]:
+def ignored_fields(live: AnyResource | None, submission: Submission) -> list[str]:
     """A warning for each field that only the server sets, if the client sent another value."""
     if not submission.sent:
         return []
@@ -66,7 +65,7 @@ def ignored_fields(live: Stored | None, submission: Submission) -> list[str]:
     return warnings
 
 
-def immutable_errors(live: Stored, spec: Mapping[str, Any]) -> list[FieldError]:
+def immutable_errors(live: AnyResource, spec: Mapping[str, Any]) -> list[FieldError]:
     return [
         FieldError(f"spec.{name}", "field is immutable")
         for name in IMMUTABLE.get(live.ref.kind, ())
@@ -74,7 +73,7 @@ def immutable_errors(live: Stored, spec: Mapping[str, Any]) -> list[FieldError]:
     ]
 
 
-def system_label_errors(live: Stored | None, labels: Mapping[str, str]) -> list[FieldError]:
+def system_label_errors(live: AnyResource | None, labels: Mapping[str, str]) -> list[FieldError]:
     """Errors for new or changed labels under rmctl/; a client may send back the current ones."""
     current = live.labels if live is not None else {}
     return [
@@ -84,7 +83,7 @@ def system_label_errors(live: Stored | None, labels: Mapping[str, str]) -> list[
     ]
 
 
-def removed_system_label_errors(live: Stored, labels: Mapping[str, str]) -> list[FieldError]:
+def removed_system_label_errors(live: AnyResource, labels: Mapping[str, str]) -> list[FieldError]:
     return [_system_label_error(key) for key in live.labels if key.startswith(SYSTEM) and key not in labels]
 
 
@@ -92,7 +91,7 @@ def _system_label_error(key: str) -> FieldError:
     return FieldError(f"metadata.labels.{key}", "labels that start with rmctl/ are the system's")
 
 
-def job_write_problem(live: Stored | None, ref: Ref, before: Document, after: Document) -> Problem | None:
+def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, after: Document) -> Problem | None:
     """The reason to refuse a write to a job. Users may start, stop, restart and pause it; the rest is its bundle's."""
     key = job_key(ref.name)
     owner = live.belongs_to if isinstance(live, Job) else f"bundle/{key.bundle}" if key else "its bundle"
@@ -120,7 +119,7 @@ def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem |
     return conflict(job.ref, message, hint=hint)
 
 
-def check_deletion(tx: Tx, live: Stored, *, now: bool = False) -> None:
+def check_deletion(tx: Tx, live: AnyResource, *, now: bool = False) -> None:
     """Raises a problem for a job, which belongs to its bundle, and for a resource that others use.
 
     The jobs on a machine of a cloud are moved before it is terminated, unless its node is to be removed `now`.
@@ -141,7 +140,7 @@ def check_deletion(tx: Tx, live: Stored, *, now: bool = False) -> None:
         raise conflict(live.ref, f"is in use by {named}{more}", hint=hint)
 
 
-def _users(tx: Tx, live: Stored) -> list[str]:
+def _users(tx: Tx, live: AnyResource) -> list[str]:
     match live.ref.kind:
         case "pool":
             return _users_of_pool(tx, live.name)

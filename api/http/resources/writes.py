@@ -46,15 +46,15 @@ from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, shown
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
-from rmctl.resources.resource import Resource, Spec, Status
+from rmctl.resources.resource import Spec, Status
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations, managed_fields
 
-Stored = Resource[Any, Any]
 Outcome = Literal["created", "configured", "unchanged"]
-Patch = Callable[[Tx, Stored], tuple[Submission, Document]]
+Patch = Callable[[Tx, AnyResource], tuple[Submission, Document]]
 """Makes the submission and the desired fields from the current resource."""
 MAX_SPEC_BYTES = 1024 * 1024
 
@@ -63,7 +63,7 @@ MAX_SPEC_BYTES = 1024 * 1024
 class Written:
     """The result of a write."""
 
-    resource: Stored
+    resource: AnyResource
     outcome: Outcome
     warnings: tuple[str, ...] = ()
     interrupted: Interrupted = UNINTERRUPTED
@@ -169,7 +169,7 @@ def is_still_admitted(ref: Ref, options: WriteOptions, lookups: References) -> b
 
 
 def _merge(
-    submission: Submission, live: Stored | None, rows: Mapping[str, str], options: WriteOptions, *, yielding: bool
+    submission: Submission, live: AnyResource | None, rows: Mapping[str, str], options: WriteOptions, *, yielding: bool
 ) -> _Merged:
     """The pure part of `apply`. `rows` are the resource's rows of `managed_fields`. Raises a problem."""
     manager, desired = options.manager, merge.without_nulls(submission.owned_fields)
@@ -217,7 +217,7 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
     return _update(tx, live, desired, options, lookups, rules.ignored_fields(live, submission))
 
 
-def set_back(tx: Tx, live: Stored, desired: Document, options: WriteOptions, lookups: References) -> Written:
+def set_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> Written:
     """Replace a resource by an earlier state, and leave the owners of its fields to the caller. Raises a problem."""
     written, warnings = _store(tx, live.ref, live, desired, options, lookups)
     return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], options, lookups)
@@ -233,7 +233,7 @@ def restore(
 
 def delete(
     tx: Tx, ref: Ref, *, uid: str | None = None, resource_version: int | None = None
-) -> tuple[Stored, Stored | None]:
+) -> tuple[AnyResource, AnyResource | None]:
     """Request the deletion; a second request changes nothing. Raises a problem.
 
     Returns the resource before the call, and after it; None if it was removed at once.
@@ -245,7 +245,7 @@ def delete(
     return live, resources.request_deletion(tx, live)
 
 
-def get_live(tx: Tx, ref: Ref, uid: object) -> Stored:
+def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
     """Raises a problem if the resource is missing, or does not have the `uid` that the caller expects."""
     live = resources.find(tx, ref)
     if live is None:
@@ -265,7 +265,7 @@ def refuse_orphans(tx: Tx, ref: Ref) -> None:
 
 
 def _update(
-    tx: Tx, live: Stored, desired: Document, options: WriteOptions, lookups: References, warnings: list[str]
+    tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References, warnings: list[str]
 ) -> Written:
     before = field_ownership.owned_fields(live)
     manager = options.manager
@@ -290,14 +290,14 @@ def _update(
 def _store(
     tx: Tx,
     ref: Ref,
-    live: Stored | None,
+    live: AnyResource | None,
     desired: Mapping[str, Any],
     options: WriteOptions,
     lookups: References,
     generation: int = 1,
     *,
     moved: bool | None = None,
-) -> tuple[Stored, list[str]]:
+) -> tuple[AnyResource, list[str]]:
     """The resource after the write, and warnings. `generation` is that of a new one.
 
     `moved` says whether the spec changes, if the caller knows. Raises one problem with all errors.
@@ -340,7 +340,9 @@ def _store(
     return stored, warnings
 
 
-def _check_spec(ref: Ref, live: Stored | None, spec: Document, options: WriteOptions, lookups: Lookups) -> _Checked:
+def _check_spec(
+    ref: Ref, live: AnyResource | None, spec: Document, options: WriteOptions, lookups: Lookups
+) -> _Checked:
     """Validate a new or changed spec. It reads the store only through `lookups`, so that the result can be reused."""
     _check_size(ref, spec)
     spec, malformed, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
@@ -380,7 +382,7 @@ def _check_size(ref: Ref, spec: Document) -> None:
 
 
 def _result(
-    tx: Tx, live: Stored, written: Stored, warnings: list[str], options: WriteOptions, lookups: References
+    tx: Tx, live: AnyResource, written: AnyResource, warnings: list[str], options: WriteOptions, lookups: References
 ) -> Written:
     # The report reads every affected job. It is only informative, so that of the rehearsal is recent enough.
     inputs = (live.uid, live.generation, written.document, written is live)
@@ -393,7 +395,7 @@ def _result(
     return Written(written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_moved=moved)
 
 
-def _affected_jobs(tx: Tx, live: Stored, written: Stored, lookups: Lookups) -> tuple[list[str], Interrupted]:
+def _affected_jobs(tx: Tx, live: AnyResource, written: AnyResource, lookups: Lookups) -> tuple[list[str], Interrupted]:
     """Warnings about jobs that stay stopped, and the jobs that the write interrupts."""
     is_bundle = live.ref.kind == "bundle"
     if written.generation == live.generation:
@@ -402,17 +404,17 @@ def _affected_jobs(tx: Tx, live: Stored, written: Stored, lookups: Lookups) -> t
     return _warn_of_stopped_jobs(tx, written) if was_stopped else [], interrupted_jobs(tx, written, lookups)
 
 
-def _spare_changes(live: Stored, written: Stored) -> tuple[SpareChange, ...]:
+def _spare_changes(live: AnyResource, written: AnyResource) -> tuple[SpareChange, ...]:
     return spare_pool.changes(spare_pool.fields_of(live.spec), spare_pool.fields_of(written.spec))
 
 
-def _warn_of_pause(tx: Tx, written: Stored) -> list[str]:
+def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:
     """People write a resource to have it reconciled, which a paused one is not."""
     pause = describe_pause(tx, written)
     return [f"{shown(*written.ref[:2])} {pause}"] if pause else []
 
 
-def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: Stored) -> list[str]:
+def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: AnyResource) -> list[str]:
     """People may not know that somebody has undone the spec that they apply."""
     return [
         f"this is generation {earlier.number} again, which {earlier.undone_by} undid"
@@ -422,14 +424,14 @@ def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: S
     ]
 
 
-def _warn_of_stopped_jobs(tx: Tx, written: Stored) -> list[str]:
+def _warn_of_stopped_jobs(tx: Tx, written: AnyResource) -> list[str]:
     """People apply or restart a bundle or job to have it run, which a stopped job does not."""
     names = stopped_jobs(tx, written)
     are = "are" if len(names) > 1 else "is"
     return [f"{', '.join(names)} {are} stopped: not started until `rmctl start {' '.join(names)}`"] if names else []
 
 
-def _hint_for_unchanged(live: Stored) -> str:
+def _hint_for_unchanged(live: AnyResource) -> str:
     """The way out for a resource that does not work, since applying the same spec does not.
 
     The spec of a custom resource may have become invalid: an unchanged one is not validated again.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rmctl.api.http.pages.parts.charts import Bar, Claimed, bar
 from rmctl.api.http.pages.parts.columns import Named
@@ -21,17 +21,15 @@ from rmctl.resources.names import shown
 from rmctl.resources.records import progress
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.messages import shortened
-from rmctl.resources.resource import Resource
 from rmctl.store import listing, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 from rmctl.store.events import EventRecord
-from rmctl.store.resource_rows import resource_of
+from rmctl.store.resource_rows import AnyResource, resource_of
 
 MAX_JOBS_PER_NODE = 8
 UNITS = {"memory": " MiB"}
-Stored = Resource[Any, Any]
 
 
 class Entry(NamedTuple):
@@ -89,7 +87,7 @@ class Event(NamedTuple):
     at: float
 
 
-def read_resources(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, Stored]]:
+def read_resources(tx: Tx, lines: Iterable[Line]) -> list[tuple[Line, AnyResource]]:
     """In order, without those that are gone or corrupt. Lines are read again, as the index may be ahead of `tx`."""
     uids, stored = [line.uid for line in lines], {}
     for row in listing.rows_of(tx, uids):
@@ -107,12 +105,12 @@ def read_rows(tx: Tx, lines: Iterable[Line], named: Sequence[Named] = ()) -> tup
     )
 
 
-def entries(tx: Tx, stored: Sequence[Stored]) -> tuple[Entry, ...]:
+def entries(tx: Tx, stored: Sequence[AnyResource]) -> tuple[Entry, ...]:
     tiers = read_tiers(tx) if any(isinstance(resource, Node) for resource in stored) else NO_TIERS
     return tuple(_entry(resource, tx.now, tiers) for resource in stored)
 
 
-def _entry(resource: Stored, now: float, tiers: Tiers) -> Entry:
+def _entry(resource: AnyResource, now: float, tiers: Tiers) -> Entry:
     presenter = present(resource, now)
     ready, reason, where, detail = presenter.summary(tiers)
     if progress.is_problem(resource.ref.kind, ready, reason):
@@ -123,7 +121,7 @@ def _entry(resource: Stored, now: float, tiers: Tiers) -> Entry:
     return Entry(presenter.title, ready, reason, age, where, detail, address(*resource.ref), look)
 
 
-def rooms(tx: Tx, stored: Iterable[Stored]) -> tuple[Room, ...]:
+def rooms(tx: Tx, stored: Iterable[AnyResource]) -> tuple[Room, ...]:
     """For the nodes among these resources that have reported their capacity."""
     nodes = [node for node in stored if isinstance(node, Node) and "vcpu" in node.status.capacity]
     held = defaultdict(list)
