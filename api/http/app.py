@@ -20,10 +20,21 @@ from rmctl.api.http.kubernetes.events import CoreEventRoutes
 from rmctl.api.http.kubernetes.nodes import CoreNodeRoutes
 from rmctl.api.http.metrics import Metrics
 from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
-from rmctl.api.http.operations import routes as operations
+from rmctl.api.http.operations.backups import BackupRoutes
 from rmctl.api.http.operations.definitions import DefinitionRoutes
+from rmctl.api.http.operations.diagnosis import DiagnosisRoutes, ReplayRoutes
+from rmctl.api.http.operations.drains import DrainRoutes
+from rmctl.api.http.operations.effects import EffectRoutes
+from rmctl.api.http.operations.exec import ExecRoutes
+from rmctl.api.http.operations.hold import HoldRoutes
+from rmctl.api.http.operations.interruptions import InterruptionRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
+from rmctl.api.http.operations.promotion import PromotionRoutes
+from rmctl.api.http.operations.reconcile import ReconcileRoutes
+from rmctl.api.http.operations.removal import RemovalRoutes
+from rmctl.api.http.operations.secrets import SecretRoutes
 from rmctl.api.http.operations.server import ServerRoutes
+from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.users import UserRoutes
 from rmctl.api.http.operations.webhooks import WebhookRoutes
 from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
@@ -85,12 +96,24 @@ def build(services: Services) -> Starlette:
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),
         *WebhookRoutes(services, threads).routes(),
-        *WorkflowRunRoutes(threads).routes(),
+        *WorkflowRunRoutes(services, threads).routes(),
         *DefinitionRoutes(services, threads).routes(),
-        *operations.routes(services, threads),
+        *ReconcileRoutes(services, threads).routes(),
+        *PromotionRoutes(services, threads).routes(),
+        *UndoRoutes(services, threads).routes(),
+        *InterruptionRoutes(services, threads).routes(),
+        *HoldRoutes(services, threads).routes(),
+        *DrainRoutes(services, threads).routes(),
+        *EffectRoutes(services, threads).routes(),
+        *RemovalRoutes(services, threads).routes(),
+        *SecretRoutes(services, threads).routes(),
+        *ExecRoutes(services, threads).routes(),
+        *BackupRoutes(services, threads).routes(),
+        *DiagnosisRoutes(services, threads).routes(),
+        *ReplayRoutes(services, threads).routes(),
         *CoreNodeRoutes(services, threads, hub).routes(),
         *CoreEventRoutes(services, threads, records).routes(),
-        *ResourceRoutes(services, threads, hub).routes(),
+        *ResourceRoutes(services, threads, hub).routes(),  # last, since its paths match some of those above
     ]
     app = Starlette(
         routes=[guarded(route, refused_requests) for route in routes],

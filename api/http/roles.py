@@ -73,13 +73,14 @@ def _readable(reach: Reach, *paths: str) -> dict[str, dict[str, Permission]]:
     return {path: {"GET": READ._replace(reach=reach)} for path in paths}
 
 
-def _below_resource(name: str) -> tuple[str, str]:
+def action_paths(name: str) -> tuple[str, str]:
+    """The paths of an action on one resource, without a project and with one."""
     return f"{ROOT}/{{plural}}/{{name}}/{name}", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/{name}"
 
 
 def _action(name: str, role: str, verb: str) -> dict[str, dict[str, Permission]]:
     """An action is a POST to a path below its resource."""
-    return {path: {"POST": Permission(role, verb, Reach.PATH)} for path in _below_resource(name)}
+    return {path: {"POST": Permission(role, verb, Reach.PATH)} for path in action_paths(name)}
 
 
 PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
@@ -106,7 +107,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     ),
     **_readable(
         Reach.PATH,
-        *_below_resource("why"), *_below_resource("history"),
+        *action_paths("why"), *action_paths("history"),
         f"{ROOT}/jobs/{{name}}/log", f"{ROOT}/namespaces/{{project}}/jobs/{{name}}/log",
     ),
     "/ui/{kind}/{name}/{action}": dict.fromkeys(("GET", "POST"), Permission("operator", "act on this", Reach.QUERY)),
@@ -159,7 +160,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/tokens": {"POST": Permission("admin", "issue join tokens")},
     f"{ROOT}/tokens/users": {"GET": Permission("admin", "list tokens"), "POST": Permission("admin", "issue tokens")},
     f"{ROOT}/tokens/users/{{name}}": {"DELETE": Permission("admin", "revoke tokens")},
-    **dict.fromkeys(_below_resource("scale"), dict.fromkeys(("GET", "PUT", "PATCH"), UNSUPPORTED)),
+    **dict.fromkeys(action_paths("scale"), dict.fromkeys(("GET", "PUT", "PATCH"), UNSUPPORTED)),
     **{
         path: {"POST": Permission("viewer", "review access", Reach.NO_PROJECT, dry_run=True)}
         for path in (ACCESS_REVIEWS, RULES_REVIEWS, USER_REVIEWS)

@@ -15,15 +15,13 @@ from rmctl.api.http.presentation import with_live_status
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
-from rmctl.api.http.resources.endpoints import ROOT, ref_of
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.roles import action_paths
 from rmctl.api.http.server_pause import RESUME, pause_notice
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import job_key
 from rmctl.resources.records.event import CHRONICLE
 from rmctl.resources.records.messages import on_one_line, shortened
 from rmctl.resources.resource import Resource
@@ -34,23 +32,14 @@ MAX_EVENTS = 5
 STORE_ONLY = Sources()
 
 
-class Why:
+class Why(RouteGroup):
     """The endpoint of `rmctl why` and `rmctl describe`."""
 
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
-
     def routes(self) -> list[Route]:
-        return [
-            Route(f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/why", self.why, methods=["GET"]),
-            Route(f"{ROOT}/{{plural}}/{{name}}/why", self.why, methods=["GET"]),
-        ]
+        return [Route(path, self.why, methods=["GET"]) for path in action_paths("why")]
 
     async def why(self, request: Request) -> Response:
-        ref = ref_of(request)
-        key = job_key(ref.name) if ref.kind == "job" else None
-        ref = ref._replace(name=key.wire) if key else ref
+        ref = requested_ref(request)
 
         def read(tx: Tx) -> Report:
             resource, explanation = resources.get(tx, ref), None

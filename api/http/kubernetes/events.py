@@ -12,7 +12,7 @@ from rmctl.api.http import messages, queries
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources import tables
-from rmctl.api.http.resources.endpoints import included_objects, unchanged
+from rmctl.api.http.resources.endpoints import RouteGroup, included_objects, unchanged
 from rmctl.api.http.resources.records import RecordRoutes, Scope, event_document
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
@@ -44,12 +44,11 @@ COLUMNS = ("Last Seen", "Type", "Reason", "Object", "Message")
 COMPONENT = "rmctl"
 
 
-class CoreEventRoutes:
+class CoreEventRoutes(RouteGroup):
     """Lists and watches events, ordered by the time when they were last seen."""
 
     def __init__(self, services: Services, threads: Threads, records: RecordRoutes) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._records = records
 
     def routes(self) -> list[Route]:

@@ -13,7 +13,7 @@ from rmctl.api.http.envelope import Submission
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import lists, patches, tables, watches, writes
-from rmctl.api.http.resources.endpoints import included_objects, read_watch, write_options
+from rmctl.api.http.resources.endpoints import RouteGroup, included_objects, read_watch, write_options
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.tables import Include, object_of, of_rows
 from rmctl.api.http.resources.uncordoning import uncordon
@@ -55,12 +55,11 @@ class Uncordoned(Exception):
     """A patch opens a node that is being drained, which takes more than a changed field."""
 
 
-class CoreNodeRoutes:
+class CoreNodeRoutes(RouteGroup):
     """Lists, returns and patches core nodes, and explains why other core kinds are not available."""
 
     def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._hub = hub
 
     def routes(self) -> list[Route]:

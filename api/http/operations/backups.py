@@ -14,7 +14,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
@@ -29,12 +29,11 @@ MAX_UNCONFIRMED = 8
 """The most copies whose digests are remembered until the client confirms them."""
 
 
-class BackupRoutes:
+class BackupRoutes(RouteGroup):
     """The routes of `rmctl backup`. One copy is made at a time."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._lock = asyncio.Lock()
         self._unconfirmed: dict[str, Verified] = {}
 

@@ -14,9 +14,7 @@ from rmctl.api.http.envelope import DEFAULT_PROJECT, printable, quoted
 from rmctl.api.http.middleware import is_unix_socket
 from rmctl.api.http.openapi import schemas
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.controllers.definitions.runner_pool import NotLent
 from rmctl.resources.kind import Undefined
 from rmctl.resources.names import KIND, Ref
@@ -25,15 +23,11 @@ from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 
 
-class DefinitionRoutes:
+class DefinitionRoutes(RouteGroup):
     """The schemas of custom kinds, and `rmctl server --dev`.
 
     Only users of the unix socket may start a development session, since it runs code of theirs.
     """
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

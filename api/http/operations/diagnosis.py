@@ -14,9 +14,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import diagnosis, nodes, resources
@@ -24,12 +22,8 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
 
-class DiagnosisRoutes:
+class DiagnosisRoutes(RouteGroup):
     """The route of `rmctl doctor`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/diagnosis", self.diagnose, methods=["GET"])]
@@ -73,12 +67,8 @@ def _is_given_up(tx: Tx, name: str) -> bool:
     return False
 
 
-class ReplayRoutes:
+class ReplayRoutes(RouteGroup):
     """The route of `rmctl dev replay`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/decisions/{{event}}", self.replay, methods=["GET"])]

@@ -13,10 +13,8 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request, not_found
 from rmctl.api.http.resources import uncordoning
-from rmctl.api.http.resources.endpoints import ROOT, write_options
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.server_pause import pause_warnings
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
@@ -29,12 +27,8 @@ OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty"
 """The fields of a drain that a request sets."""
 
 
-class DrainRoutes:
+class DrainRoutes(RouteGroup):
     """The routes of `rmctl drain`, `rmctl evict` and `rmctl uncordon`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

@@ -11,9 +11,8 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.resources.records import effect_document
-from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import spelled
 from rmctl.store import effects, queue, resources
@@ -32,11 +31,8 @@ class Resolution(NamedTuple):
     reason: str
 
 
-class EffectRoutes:
+class EffectRoutes(RouteGroup):
     """The route of `rmctl effects resolve`."""
-
-    def __init__(self, threads: Threads) -> None:
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/effects/resolve", self.resolve, methods=["POST"])]

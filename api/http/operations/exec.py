@@ -12,8 +12,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, keepalive, messages
-from rmctl.api.http.operations.reconcile import action_paths, requested_ref
 from rmctl.api.http.problems import Problem, bad_request, conflict
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.roles import action_paths
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.providers.agent_commands import ExecJob
@@ -41,12 +42,11 @@ RETRY_SECONDS = 0.2
 FIELDS = ("command", "timeoutSeconds", "input")
 
 
-class ExecRoutes:
+class ExecRoutes(RouteGroup):
     """The route of `rmctl exec`."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._waiting = ThreadPoolExecutor(MAX_RUNNING, "http-exec")
 
     def routes(self) -> list[Route]:

@@ -11,9 +11,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
 from rmctl.api.http.json_yaml import load_json
-from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.controllers.fleet import restart_audit
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -23,12 +21,8 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import integrity, memory_audit
 
 
-class HoldRoutes:
+class HoldRoutes(RouteGroup):
     """The routes of `rmctl pause server`, `rmctl resume server` and `rmctl audit`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

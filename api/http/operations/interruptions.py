@@ -11,10 +11,8 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.operations.drains import read_nodes
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request, not_found
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.server_pause import pause_warnings
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
 from rmctl.controllers.fleet import interruptions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -30,12 +28,8 @@ OPTIONS = ("kind", "deadline", "reason", "strategies", "lapseAfterSeconds")
 MAX_SECONDS = 366 * 86_400
 
 
-class InterruptionRoutes:
+class InterruptionRoutes(RouteGroup):
     """The route of `rmctl interrupt`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/nodes/interrupt", self.interrupt, methods=["POST"])]

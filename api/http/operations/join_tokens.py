@@ -11,9 +11,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import bad_request, invalid
-from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.model import spelled
@@ -38,12 +36,8 @@ class JoinRequest(NamedTuple):
     ttl: float
 
 
-class JoinTokenRoutes:
+class JoinTokenRoutes(RouteGroup):
     """The route of `rmctl node token`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/tokens", self.create, methods=["POST"])]

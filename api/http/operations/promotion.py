@@ -7,9 +7,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
-from rmctl.api.http.operations.reconcile import action_paths, requested_ref
 from rmctl.api.http.problems import bad_request, conflict
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.roles import action_paths
 from rmctl.controllers.rollout import promoted
 from rmctl.controllers.template_rollouts import templates_to_wake
 from rmctl.resources.canonical_json import Document
@@ -20,11 +20,8 @@ from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 
 
-class PromotionRoutes:
+class PromotionRoutes(RouteGroup):
     """The route of `rmctl promote`."""
-
-    def __init__(self, threads: Threads) -> None:
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(path, self.promote, methods=["POST"]) for path in action_paths("promote")]

@@ -7,20 +7,16 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
-from rmctl.api.http.resources.endpoints import ROOT, ref_of
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, requested_ref
+from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.names import Ref, job_key
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import queue_repair
 
 
-class ReconcileRoutes:
+class ReconcileRoutes(RouteGroup):
     """The routes of `rmctl reconcile` and `rmctl repair queue`."""
-
-    def __init__(self, threads: Threads) -> None:
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [
@@ -50,15 +46,3 @@ class ReconcileRoutes:
             return {"kind": "QueueRebuilt", "apiVersion": "rmctl/v1", "woken": woken, "dropped": dropped}
 
         return messages.json_response(await self._threads.write(rebuild))
-
-
-def requested_ref(request: Request) -> Ref:
-    """The resource of a path, which may have either name of a job."""
-    ref = ref_of(request)
-    key = job_key(ref.name) if ref.kind == "job" else None
-    return ref._replace(name=key.wire) if key else ref
-
-
-def action_paths(action: str) -> tuple[str, str]:
-    """The paths of an action on one resource, with a project and without."""
-    return (f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/{action}", f"{ROOT}/{{plural}}/{{name}}/{action}")

@@ -7,10 +7,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
-from rmctl.api.http.operations.reconcile import action_paths, requested_ref
 from rmctl.api.http.resources import rules, writes
+from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.resources.references import warn_of_lost_volumes
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.roles import action_paths
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import effects, nodes, resource_rows, resources
@@ -20,11 +20,8 @@ from rmctl.store.maintenance import removal
 from rmctl.store.resource_rows import AnyResource
 
 
-class RemovalRoutes:
+class RemovalRoutes(RouteGroup):
     """The route of `rmctl delete --force`."""
-
-    def __init__(self, threads: Threads) -> None:
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(path, self.remove, methods=["POST"]) for path in action_paths("removal")]

@@ -12,9 +12,7 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Problem, bad_request, invalid
-from rmctl.api.http.resources.endpoints import ROOT, project_of
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import label_problem
@@ -30,12 +28,8 @@ MAX_NAMED_JOBS = 5
 BASE = f"{ROOT}/namespaces/{{project}}/secrets"
 
 
-class SecretRoutes:
+class SecretRoutes(RouteGroup):
     """The routes of `rmctl secret`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

@@ -17,7 +17,7 @@ from rmctl.api.http.openapi import v2 as openapi_v2
 from rmctl.api.http.openapi import v3 as openapi
 from rmctl.api.http.operations.members import member_documents
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
@@ -30,12 +30,11 @@ from rmctl.store.errors import Failed, OutcomeUnknown
 from rmctl.store.store import Store
 
 
-class ServerRoutes:
+class ServerRoutes(RouteGroup):
     """Discovery, health, and what else is not a resource."""
 
     def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._hub = hub
 
     def routes(self) -> list[Route]:

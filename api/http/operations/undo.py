@@ -13,18 +13,17 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
-from rmctl.api.http.operations.reconcile import action_paths
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import batch, field_ownership, limits, writes
 from rmctl.api.http.resources.admission import copy_fleet, foresee
-from rmctl.api.http.resources.endpoints import ROOT, ref_of, write_options
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
 from rmctl.api.http.resources.planning import plan_document
 from rmctl.api.http.resources.references import References, warn_of_empty_volumes
+from rmctl.api.http.roles import action_paths
 from rmctl.api.http.server_pause import pause_warnings
-from rmctl.api.http.services import Caller, Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import NOT_UNDONE, undone_fields
 from rmctl.controllers.expansion import template_names
 from rmctl.resources.canonical_json import Document
@@ -69,12 +68,8 @@ class Step:
     target: Generation
 
 
-class UndoRoutes:
+class UndoRoutes(RouteGroup):
     """The routes of `rmctl undo` and `rmctl history`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

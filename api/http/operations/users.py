@@ -12,10 +12,8 @@ from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable, quoted
 from rmctl.api.http.middleware import certificate_key
 from rmctl.api.http.problems import Problem, bad_request, invalid
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.roles import ROLES
-from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import spelled
@@ -42,12 +40,8 @@ class TokenRequest(NamedTuple):
     projects: frozenset[str] | None = None
 
 
-class UserRoutes:
+class UserRoutes(RouteGroup):
     """The routes of `rmctl config token` and `rmctl config revoke`. A new token of a user replaces the previous one."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

@@ -24,6 +24,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.problems import Problem
+from rmctl.api.http.resources.endpoints import RouteGroup
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
@@ -60,12 +61,11 @@ def refusal() -> Problem:
     return Problem(404, "NotFound", "no webhook takes this delivery")
 
 
-class WebhookRoutes:
+class WebhookRoutes(RouteGroup):
     """The route of webhooks. It responds once the reconciles are stored in the queue."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._deliveries = DeliveryCounter(threads)
         self._seen: OrderedDict[tuple[str, str], float] = OrderedDict()
         self._due: set[Ref] = set()

@@ -11,10 +11,9 @@ from starlette.routing import Route
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable, quoted
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.resources.records import get_run, owner_document
 from rmctl.api.http.services import Caller
-from rmctl.api.http.threads import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import spelled
@@ -26,11 +25,8 @@ CONTROLS = ("resume", "cancel", "fork")
 FIELDS = ("run", "do", "value", "absent", "reason")
 
 
-class WorkflowRunRoutes:
+class WorkflowRunRoutes(RouteGroup):
     """The routes of `rmctl runs`. The scheduler of runs learns of a change from the commit."""
-
-    def __init__(self, threads: Threads) -> None:
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [

@@ -18,11 +18,10 @@ from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_reques
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import limits, writes
 from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
-from rmctl.api.http.resources.endpoints import ROOT, write_options
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.references import References
 from rmctl.api.http.server_pause import pause_warnings
-from rmctl.api.http.services import Caller, Services
-from rmctl.api.http.threads import Threads
+from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined, Unresolved
@@ -49,12 +48,8 @@ class Batch(NamedTuple):
     rehearse: bool
 
 
-class BatchRoutes:
+class BatchRoutes(RouteGroup):
     """The route of `rmctl apply`."""
-
-    def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/batch", self.post, methods=["POST"])]

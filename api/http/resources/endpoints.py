@@ -22,7 +22,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
-from rmctl.resources.names import Ref, label_problem
+from rmctl.resources.names import Ref, job_key, label_problem
 from rmctl.resources.registry import kind_of_plural
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
@@ -34,12 +34,19 @@ ROOT = "/apis/rmctl/v1"
 Warnings = tuple[str, ...]
 
 
-class ResourceRoutes:
+class RouteGroup:
+    """The base of the classes whose methods are endpoints. Each lists its own in a method `routes`."""
+
+    def __init__(self, services: Services, threads: Threads) -> None:
+        self._services = services
+        self._threads = threads
+
+
+class ResourceRoutes(RouteGroup):
     """Get, list, watch, create, update, patch, apply and delete resources."""
 
     def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._hub = hub
 
     def routes(self) -> list[Route]:
@@ -299,6 +306,13 @@ def ref_of(request: Request) -> Ref:
     if not ref.name.isascii() or not ref.name.isprintable() or "%" in ref.name:
         raise not_found(ref._replace(name=envelope.printable(ref.name)))
     return ref
+
+
+def requested_ref(request: Request) -> Ref:
+    """The resource of a path, which may have either name of a job."""
+    ref = ref_of(request)
+    key = job_key(ref.name) if ref.kind == "job" else None
+    return ref._replace(name=key.wire) if key else ref
 
 
 def write_options(request: Request) -> WriteOptions:

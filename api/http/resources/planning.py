@@ -12,7 +12,7 @@ from rmctl.api.http import messages, queries
 from rmctl.api.http.resources import batch, writes
 from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
 from rmctl.api.http.resources.catalog_previews import CatalogPreviews, catalog_summaries, catalog_warnings
-from rmctl.api.http.resources.endpoints import ROOT
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
@@ -23,12 +23,11 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import has_new_spec
 
 
-class PlanRoutes:
+class PlanRoutes(RouteGroup):
     """The route of `rmctl plan`."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
-        self._services = services
-        self._threads = threads
+        super().__init__(services, threads)
         self._catalogs = CatalogPreviews(services)
 
     def routes(self) -> list[Route]:
