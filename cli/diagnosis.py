@@ -16,6 +16,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.output.durations import span
 from rmctl.cli.views.wire import moment
 from rmctl.resources.quantities import size_of
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.version import is_older
 
 MIB = 1024 * 1024
@@ -133,7 +134,7 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
     if not outdated:
         yield Finding("ok", "agents", f"{len(versions)} of {len(versions)} up to date")
         return
-    names = _abbreviated(outdated)
+    names = abridged(outdated, MAX_NAMED_AGENTS)
     advice = "upgrade and restart them; `rmctl get nodes -o wide` lists all versions"
     yield Finding(
         "warn", "agents", f"{len(outdated)} of {len(versions)} older than the server ({server}): {names}; {advice}"
@@ -145,15 +146,16 @@ def connections(facts: dict[str, Any]) -> Iterator[Finding]:
     disconnected: dict[str, str | None] = facts.get("disconnected") or {}
     for mismatch, problem in MISMATCHES.items():
         if refused := [node for node, reason in disconnected.items() if reason == mismatch]:
-            yield Finding("FAIL", "nodes", f"{problem}: {_abbreviated(refused)}; see `rmctl why node/{refused[0]}`")
+            yield Finding(
+                "FAIL", "nodes", f"{problem}: {abridged(refused, MAX_NAMED_AGENTS)}; see `rmctl why node/{refused[0]}`"
+            )
     if others := [node for node, reason in disconnected.items() if reason not in MISMATCHES]:
         count = f"{len(others)} of {len(facts['agents'])}"
-        yield Finding("warn", "nodes", f"{count} not connected: {_abbreviated(others)}; check the logs of their agents")
-
-
-def _abbreviated(names: list[str]) -> str:
-    unnamed = len(names) - MAX_NAMED_AGENTS
-    return ", ".join(names[:MAX_NAMED_AGENTS]) + (f" and {unnamed} more" if unnamed > 0 else "")
+        yield Finding(
+            "warn",
+            "nodes",
+            f"{count} not connected: {abridged(others, MAX_NAMED_AGENTS)}; check the logs of their agents",
+        )
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import random
 import re
 from collections import deque
@@ -19,6 +18,7 @@ from grpc import aio
 from rmctl.agent.errors import JoinRefused, NewEpoch, SettingsRefused, StreamLost
 from rmctl.agent.server.identity import SERVER_NAME, Trust, shown_by
 from rmctl.agent.server.session import Parts, Session
+from rmctl.api.listeners import is_loopback
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 
@@ -74,7 +74,7 @@ def target(address: str) -> Target:
     if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
         raise SettingsRefused(f'--server: "{address}" is neither unix:/path nor HOST:PORT')
     bare = host.strip("[]")
-    if rest == address and _loopback(bare):
+    if rest == address and is_loopback(bare):
         return Target(rest)
     return Target(rest, bare, int(port))
 
@@ -83,13 +83,6 @@ def targets(addresses: str) -> list[Target]:
     """Parse addresses that commas separate. The path of a socket may have commas too. Raises SettingsRefused."""
     separator = r",\s*(?=unix:|tls://|[^/,]+:\d+(?:,|$))" if addresses.startswith("unix:") else r"\s*,\s*"
     return [target(address) for address in re.split(separator, addresses)]
-
-
-def _loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 class Connection:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
@@ -16,10 +16,11 @@ from starlette.responses import Response
 from rmctl.api.http import json_yaml
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.presentation import CORRUPT, recovery_hint
-from rmctl.api.http.problems import Problem, display_name, translate
+from rmctl.api.http.problems import Problem, bad_request, display_name, translate
 from rmctl.api.http.queries import unsupported_media
 from rmctl.api.http.services import Caller
 from rmctl.controllers.runtime.outcomes import Stopped
+from rmctl.resources.model import spelled
 from rmctl.store.errors import Corrupt, Full, StoreError, TooLarge
 
 MAX_BODY_BYTES = 5 * 1024 * 1024
@@ -87,6 +88,15 @@ async def parse_with(read: Callable[[bytes], T], data: bytes) -> T:
     if len(data) <= MAX_INLINE_BYTES:
         return read(data)
     return await asyncio.get_running_loop().run_in_executor(_parser, read, data)
+
+
+def check_fields(content: Any, known: Sequence[str]) -> None:
+    """Raises a 400 problem unless a parsed body is an object with only these fields."""
+    if not isinstance(content, dict):
+        raise bad_request(f"expected an object, got {spelled(content)}")
+    unknown = next((key for key in content if key not in known), None)
+    if unknown is not None:
+        raise bad_request(f"unknown field {printable(unknown)}; the fields are {', '.join(known)}")
 
 
 def media_type(request: Request) -> str:

@@ -92,42 +92,6 @@ ReservationPlanner = Callable[[Tx, Reservation, PlannedFleet], Document]
 """The place that a reservation would get now: {fits, candidates, reason}."""
 
 
-def _do_nothing() -> None:
-    return None
-
-
-def _no_explanation(_tx: Tx, _job: Job) -> Explanation | None:
-    return None
-
-
-def _no_replay(_tx: Tx, _event: int) -> Replay | None:
-    return None
-
-
-def _no_drain_plan(_tx: Tx, _nodes: Sequence[str], _spec: DrainSpec) -> Document:
-    return {"jobs": [], "warnings": []}
-
-
-def _no_reservation_plan(_tx: Tx, _reservation: Reservation, _scratch: PlannedFleet) -> Document:
-    return {}
-
-
-def _no_spares(_tx: Tx, _spares: SparePool, _scratch: PlannedFleet) -> str:
-    return ""
-
-
-def _no_scratch(_tx: Tx, _bundles: Sequence[Bundle], view: FleetView) -> PlannedFleet:
-    return PlannedFleet(view)
-
-
-def _no_plan(_tx: Tx, _bundle: Bundle, _traced: bool, _scratch: PlannedFleet) -> Sequence[Preview]:
-    return ()
-
-
-def _no_service_plan(_tx: Tx, _service: NodeService, _scratch: PlannedFleet) -> Sequence[Preview]:
-    return ()
-
-
 @dataclass(frozen=True)
 class Services:
     """The services that the routes may use beside the store.
@@ -148,24 +112,24 @@ class Services:
     tokens: Mapping[str, Caller] = field(default_factory=dict)
     """Bearer tokens of the settings; the unix socket needs none."""
     status_index: StatusIndex = field(default_factory=StatusIndex)
-    explain: Explainer = _no_explanation
+    explain: Explainer = lambda _tx, _job: None
     copy_fleet: Callable[[], FleetView] = FleetView
-    scratch: Scratch = _no_scratch
-    plan: Planner = _no_plan
+    scratch: Scratch = lambda _tx, _bundles, view: PlannedFleet(view)
+    plan: Planner = lambda _tx, _bundle, _traced, _scratch: ()
     criteria: Sequence[str] = ()
     """The criteria that the rankings of pools may use."""
-    foresee: ReservationPlanner = _no_reservation_plan
-    foresee_drain: DrainPlanner = _no_drain_plan
-    plan_service: ServicePlanner = _no_service_plan
-    buy_spares: SparePlanner = _no_spares
-    replay: Replayer = _no_replay
+    foresee: ReservationPlanner = lambda _tx, _reservation, _scratch: {}
+    foresee_drain: DrainPlanner = lambda _tx, _nodes, _spec: {"jobs": [], "warnings": []}
+    plan_service: ServicePlanner = lambda _tx, _service, _scratch: ()
+    buy_spares: SparePlanner = lambda _tx, _spares, _scratch: ""
+    replay: Replayer = lambda _tx, _event: None
     recheck_seconds: float = 25.0
     """The interval at which the token behind an open stream is checked again."""
     hosts: tuple[str, ...] = ()
     """Host names under which the web pages are served, beside those of loopback."""
     authority: Authority | None = None
     """Signs client certificates; None without a TLS listener."""
-    resumed: Callable[[], None] = _do_nothing
+    resumed: Callable[[], None] = lambda: None
     """Called when effects are no longer held: the server asks every node for its instances."""
     strays: Callable[[], Sequence[Instance]] = tuple
     """Running instances that no job wants, while effects are held."""

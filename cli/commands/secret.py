@@ -17,12 +17,14 @@ from rmctl.cli.output.terminal import out, out_lines, safe, say, warn
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.wire import World
 from rmctl.resources.names import label_problem
+from rmctl.resources.records.messages import abridged
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
 app.callback()(lambda: None)
 MAX_BYTES = 64 * 1024
 MIN_MASKED_CHARACTERS = 6
 """Shorter values are not masked in logs, since they also occur in ordinary text."""
+MAX_NAMED_USERS = 3
 HEADER = ("SECRET", "KEY", "DIGEST", "AGE", "USED BY")
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the secret")]
@@ -118,7 +120,6 @@ def _decode(data: bytes) -> str:
 
 def _cells(one: dict[str, Any], around: World) -> tuple[str, ...]:
     since = around.since(one.get("setAt"))
-    users = list(one.get("usedBy") or ())
-    used = ", ".join(users[:3]) + (f" and {len(users) - 3} more" if len(users) > 3 else "")
+    used = abridged(one.get("usedBy") or (), MAX_NAMED_USERS)
     digest = "value missing" if one.get("missing") else str(one.get("digest", ""))
     return (str(one.get("name")), str(one.get("key")), digest, age(since) if since is not None else "-", used or "-")

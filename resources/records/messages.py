@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 LINE_BREAKS = re.compile(r"(?<!\s)[^\S\r\n]*+[\r\n]\s*+")
 """A run of whitespace with a line break in it. The lookbehind keeps a long run without one from being rescanned."""
@@ -18,6 +19,12 @@ def shortened(message: str) -> str:
     """On one line, with at most MOST_CHARACTERS. `rmctl get` and `rmctl events` print the whole text with `-o json`."""
     line = on_one_line(message)
     return line if len(line) <= MOST_CHARACTERS else f"{line[:MOST_CHARACTERS]}…"
+
+
+def abridged(names: Sequence[str], limit: int) -> str:
+    """`a, b and 3 more`, with at most `limit` names."""
+    more = f" and {len(names) - limit} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + more
 
 
 NOT_READY = "it is not ready there yet"

@@ -45,11 +45,11 @@ class DrainRoutes(RouteGroup):
         by, dry_run = messages.caller(request).name, write_options(request).dry_run
 
         def preview(tx: Tx) -> Document:
-            _check_nodes(tx, nodes)
+            check_nodes(tx, nodes)
             return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **self._services.foresee_drain(tx, nodes, spec)}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
-            _check_nodes(tx, nodes)
+            check_nodes(tx, nodes)
             items = [_drain(tx, node, document, by) for node in nodes]
             return {"kind": "DrainRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
@@ -69,7 +69,7 @@ class DrainRoutes(RouteGroup):
         options, by = write_options(request), messages.caller(request).name
 
         def uncordon(tx: Tx) -> Document:
-            _check_nodes(tx, nodes)
+            check_nodes(tx, nodes)
             items = [uncordoning.uncordon(tx, node, options, by, abort_moves=abort_moves) for node in nodes]
             return {"kind": "Uncordoned", "apiVersion": "rmctl/v1", "items": items}
 
@@ -89,7 +89,7 @@ def read_nodes(body: Any, known: tuple[str, ...]) -> list[str]:
     return list(dict.fromkeys(nodes))
 
 
-def _check_nodes(tx: Tx, nodes: list[str]) -> None:
+def check_nodes(tx: Tx, nodes: list[str]) -> None:
     for node in nodes:
         if not resources.contains(tx, Ref("node", node)):
             raise not_found(Ref("node", printable(node)))

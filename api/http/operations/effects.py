@@ -14,7 +14,6 @@ from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.resources.records import effect_document
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.model import spelled
 from rmctl.store import effects, queue, resources
 from rmctl.store.db.transaction import Tx
 
@@ -75,11 +74,7 @@ def _resolve(tx: Tx, resolution: Resolution, by: str) -> Document:
 
 def read_resolution(body: Any) -> Resolution:
     """Raises a 400 problem."""
-    if not isinstance(body, dict):
-        raise bad_request(f"expected an object, got {spelled(body)}")
-    unknown = next((key for key in body if key not in FIELDS), None)
-    if unknown is not None:
-        raise bad_request(f"unknown field {printable(unknown)}; the fields are {', '.join(FIELDS)}")
+    messages.check_fields(body, FIELDS)
     uid, colon, key = str(body.get("id") or "").partition(":")
     if not colon or not uid or not key:
         raise bad_request("id: expected UID:KEY, as `rmctl get effects -o json` shows it")

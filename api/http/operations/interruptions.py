@@ -7,10 +7,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
-from rmctl.api.http.envelope import printable
-from rmctl.api.http.operations.drains import read_nodes
+from rmctl.api.http.operations.drains import check_nodes, read_nodes
 from rmctl.api.http.presentation import show
-from rmctl.api.http.problems import bad_request, not_found
+from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.server_pause import pause_warnings
 from rmctl.controllers.fleet import interruptions
@@ -18,9 +17,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.interruption import InterruptionSpec
-from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid, parse
-from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 OPTIONS = ("kind", "deadline", "reason", "strategies", "lapseAfterSeconds")
@@ -75,8 +72,7 @@ def _read_seconds(body: Document) -> float | None:
 
 
 def _interrupt(tx: Tx, node: str, document: Document, by: str) -> Document:
-    if not resources.contains(tx, Ref("node", node)):
-        raise not_found(Ref("node", printable(node)))
+    check_nodes(tx, [node])
     noticed = {"noticedAt": rfc3339(tx.now), "source": "person"}
     stored, outcome = interruptions.record(tx, node, {**document, **noticed})
     if outcome != "unchanged":

@@ -16,6 +16,7 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import label_problem
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
 from rmctl.store.auth import secrets
@@ -143,9 +144,8 @@ def _secret_document(
 
 
 def _deletion_warning(name: str, key: str, users: list[str]) -> str:
-    jobs = list(dict.fromkeys(users))
-    more = f" and {len(jobs) - MAX_NAMED_JOBS} more" if len(jobs) > MAX_NAMED_JOBS else ""
-    return f"{', '.join(jobs[:MAX_NAMED_JOBS])}{more} cannot restart or move until `rmctl secret set {name} {key}`"
+    jobs = abridged(list(dict.fromkeys(users)), MAX_NAMED_JOBS)
+    return f"{jobs} cannot restart or move until `rmctl secret set {name} {key}`"
 
 
 def _users(tx: Tx, project: str) -> dict[tuple[str, str], list[str]]:

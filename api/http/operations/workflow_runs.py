@@ -16,7 +16,6 @@ from rmctl.api.http.resources.records import get_run, owner_document
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.model import spelled
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
 from rmctl.store import changes, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -68,11 +67,7 @@ class WorkflowRunRoutes(RouteGroup):
 
 def check_request(body: Any) -> None:
     """Raises a 400 problem if the body of a control request is not valid, except for its reason."""
-    if not isinstance(body, dict):
-        raise bad_request(f"expected an object, got {spelled(body)}")
-    unknown = next((key for key in body if key not in FIELDS), None)
-    if unknown is not None:
-        raise bad_request(f"unknown field {printable(unknown)}; the fields are {', '.join(FIELDS)}")
+    messages.check_fields(body, FIELDS)
     if body.get("do") not in CONTROLS:
         raise bad_request(f"do: expected one of {', '.join(CONTROLS)}, got {quoted(body.get('do'))}")
     if not isinstance(body.get("run"), str):

@@ -6,7 +6,7 @@ from rmctl.api.http.problems import Problem, being_deleted
 from rmctl.api.http.services import Caller
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, shown
-from rmctl.resources.records.messages import ask_administrator, scoped
+from rmctl.resources.records.messages import abridged, ask_administrator, scoped
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -36,8 +36,6 @@ def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tupl
     users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
     if not users:
         return ()
-    more = f" and {len(users) - MAX_NAMED_USERS} more" if len(users) > MAX_NAMED_USERS else ""
-    named = ", ".join(users[:MAX_NAMED_USERS]) + more
     consequence = "jobs that require it cannot be updated, and the others restart without its fields"
     restore = scoped(f"`rmctl undo {deleted.ref}` restores it", deleted.project)
-    return (f"{deleted.ref} is used by {named}: {consequence}; {restore}",)
+    return (f"{deleted.ref} is used by {abridged(users, MAX_NAMED_USERS)}: {consequence}; {restore}",)

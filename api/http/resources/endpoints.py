@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import audit, envelope, messages, presentation, projects, queries
+from rmctl.api.http import audit, envelope, json_yaml, messages, presentation, projects, queries
 from rmctl.api.http.large_applies import list_warnings, turn_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
@@ -147,7 +147,7 @@ class ResourceRoutes(RouteGroup):
         if media == patches.APPLY:
             if not request.query_params.get("fieldManager"):
                 raise bad_request("fieldManager: required to apply")
-            document = await messages.parse_with(patches.read_apply, await messages.body(request))
+            document = await messages.parse_with(json_yaml.load_yaml, await messages.body(request))
             submission = envelope.read(document, kind=kind_of(request), project=ref.project or None, name=ref.name)
             return await self._write(
                 request, options, lambda tx: writes.apply(tx, submission, options, self._references(tx))

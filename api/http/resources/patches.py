@@ -10,7 +10,7 @@ from typing import Any
 import jsonpatch
 import jsonpointer
 
-from rmctl.api.http import envelope, json_yaml
+from rmctl.api.http import envelope
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Problem, bad_request, translate
 from rmctl.api.http.resources.strategic_merge import BadPatch, MergeKeys, apply_strategic_patch
@@ -61,11 +61,6 @@ def read_change(media: str, body: Any, keys: MergeKeys = MappingProxyType({})) -
     if not isinstance(body, dict):
         raise bad_request(f"a merge patch must be an object, got {spelled(body)}")
     return _strategic_patch(body, keys) if media == STRATEGIC else lambda old: merge.apply_merge_patch(old, body)
-
-
-def read_apply(body: bytes) -> Any:
-    """The document of an apply patch: YAML, or JSON."""
-    return json_yaml.load_yaml(body)
 
 
 def _with_removed_fields(before: Document, after: Document, submission: Submission) -> Submission:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from rmctl.controllers.admission import Lookups, expected
@@ -16,6 +16,7 @@ from rmctl.resources.kinds.job_entry import Work
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import JobKey, Ref, people, shown
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
@@ -105,9 +106,9 @@ class Interrupted(NamedTuple):
         """For the responses that have no other place to name the jobs."""
         losing = [job for job in (*self.ends, *self.deletes) if job.volumes]
         named = (
-            ("restarts", _listed([job.job for job in self.restarts])),
-            ("ends", _listed([job.job for job in self.ends])),
-            ("deletes", _listed([job.job for job in self.deletes])),
+            ("restarts", abridged([job.job for job in self.restarts], MAX_NAMED)),
+            ("ends", abridged([job.job for job in self.ends], MAX_NAMED)),
+            ("deletes", abridged([job.job for job in self.deletes], MAX_NAMED)),
             ("deletes volumes", _listed_volumes(losing)),
         )
         return tuple(f"{what}: {jobs}" for what, jobs in named if jobs)
@@ -117,14 +118,9 @@ UNINTERRUPTED = Interrupted()
 MAX_NAMED = 5
 
 
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return ", ".join(names[:MAX_NAMED]) + more
-
-
 def _listed_volumes(jobs: Iterable[AffectedJob]) -> str:
     """`data of ch-1/primary/db`"""
-    return _listed([f"{name} of {job.job}" for job in jobs for name in job.volumes])
+    return abridged([f"{name} of {job.job}" for job in jobs for name in job.volumes], MAX_NAMED)
 
 
 def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrupted:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import Problem, conflict, forbidden, stale
 from rmctl.api.http.queries import Validation
+from rmctl.api.http.resources.field_ownership import manifest_path
 from rmctl.controllers.disruption import is_running_to_completion
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
@@ -17,6 +18,7 @@ from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref, job_key, people
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BY_NAME, KINDS
 from rmctl.resources.validation import FieldError, Invalid, parse
 from rmctl.resources.wire import to_wire
@@ -99,7 +101,7 @@ def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, afte
         return forbidden(ref, f"jobs are created by {owner} only", hint="rmctl apply -f BUNDLE.yaml")
     other = sorted(merge.changed(before, after) - WRITABLE_OF_A_JOB)
     if other:
-        path = ".".join(other[0] if other[0][0] == "spec" else ("metadata", *other[0]))
+        path = manifest_path(other[0])
         return forbidden(
             ref,
             f"belongs to {owner}: only spec.active and spec.restartedAt can be changed, not {path}",
@@ -135,9 +137,7 @@ def check_deletion(tx: Tx, live: AnyResource, *, now: bool = False) -> None:
         hint = ""
         if live.ref.kind == "node" and any(user.startswith("job/") for user in users):
             hint = f"rmctl delete {live.ref}" if ordered and now else f"rmctl drain {live.name}"
-        named = ", ".join(users[:MAX_USERS])
-        more = f" and {len(users) - MAX_USERS} more" if len(users) > MAX_USERS else ""
-        raise conflict(live.ref, f"is in use by {named}{more}", hint=hint)
+        raise conflict(live.ref, f"is in use by {abridged(users, MAX_USERS)}", hint=hint)
 
 
 def _users(tx: Tx, live: AnyResource) -> list[str]:

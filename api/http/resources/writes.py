@@ -122,9 +122,7 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
 
 def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> Written:
     """Replace the whole resource, except its system labels. Raises a problem; NotFound if it does not exist."""
-    live = resources.find(tx, submission.ref)
-    if live is None:
-        raise not_found(submission.ref)
+    live = get_live(tx, submission.ref, None)
     rules.check_preconditions(live, submission)
     system_labels = {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}
     desired = merge.without_nulls(submission.owned_fields)

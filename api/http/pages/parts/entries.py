@@ -11,6 +11,7 @@ from rmctl.api.http.pages.parts.charts import Bar, Claimed, bar
 from rmctl.api.http.pages.parts.columns import Named
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
+from rmctl.api.http.presenters.node import UNITS
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.resources.endpoints import read_tiers
 from rmctl.api.http.resources.records import event_document
@@ -29,7 +30,6 @@ from rmctl.store.events import EventRecord
 from rmctl.store.resource_rows import AnyResource, resource_of
 
 MAX_JOBS_PER_NODE = 8
-UNITS = {"memory": " MiB"}
 
 
 class Entry(NamedTuple):
