@@ -134,7 +134,7 @@ def _values(session: Session, field: str) -> Iterator[str]:
 def _resource_words(session: Session, verb: str, given: Sequence[str], last: str) -> Iterator[str]:
     """A kind first, then its names; KIND/NAME where the word has a slash in it."""
     head, slash, _ = last.partition("/")
-    kind = find_kind(head if slash else given[0] if given else "", KINDS)
+    kind = find_kind(head if slash else given[0] if given else "")
     if kind is not None:
         yield from _names(session, kind, bare=not slash)
         return
@@ -159,7 +159,7 @@ def _fields(last: str) -> Iterator[str]:
     if not steps:
         yield from (f"{kind.name}." for kind in KINDS)
         return
-    kind = find_kind(word, KINDS)
+    kind = find_kind(word)
     if kind is None:
         return
     from rmctl.cli.client.models import built_in

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.contexts import contexts_file
 from rmctl.cli.client.session import Session
-from rmctl.cli.output.durations import span
 from rmctl.cli.views.wire import moment
+from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import size_of
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.version import is_older
@@ -90,7 +90,7 @@ def _backup(facts: dict[str, Any]) -> Finding:
         return Finding("warn", "backup", "no backup yet; create one with `rmctl backup FILE`")
     at, now = moment(last.get("at")), moment(facts.get("now"))
     age = (now - at) if at is not None and now is not None else 0.0
-    message = f"verified {span(age)} ago, revision {last.get('revision')}, {last.get('where')}"
+    message = f"verified {format_duration(age)} ago, revision {last.get('revision')}, {last.get('where')}"
     return Finding("warn" if age > STALE_SECONDS else "ok", "backup", message)
 
 
@@ -105,7 +105,9 @@ def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
     late = float(facts.get("oldestDueSeconds") or 0)
     depth = facts.get("queueDepth")
     yield Finding(
-        "warn" if late > LATE_SECONDS else "ok", "queue", f"{depth} queued, the oldest overdue by {span(late)}"
+        "warn" if late > LATE_SECONDS else "ok",
+        "queue",
+        f"{depth} queued, the oldest overdue by {format_duration(late)}",
     )
     unsure = int(facts.get("effectsIndeterminate") or 0)
     if unsure:
@@ -163,7 +165,9 @@ def server_clock(facts: dict[str, Any], now: float) -> Finding:
     if at is None:
         return Finding("warn", "clock", "the server did not report its time")
     skew = abs(now - at)
-    return Finding("warn" if skew > SKEW_SECONDS else "ok", "clock", f"{span(skew)} difference to this machine")
+    return Finding(
+        "warn" if skew > SKEW_SECONDS else "ok", "clock", f"{format_duration(skew)} difference to this machine"
+    )
 
 
 def stopped_server(session: Session, data: Path | None, away: str) -> list[Finding]:

@@ -67,6 +67,13 @@ def build(name: str) -> Any:
     return built
 
 
+def command_group() -> typer.Typer:
+    """A verb that requires a subcommand."""
+    app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
+    app.callback()(lambda: None)  # without one, Typer turns a group with a single command into that command
+    return app
+
+
 def required_options(command: Any) -> Iterator[str]:
     """Each required option with its value, such as `-f FILE`."""
     for option in command.params:

@@ -83,3 +83,11 @@ def write_private(path: Path, text: str) -> None:
         raise BadEnvironment(f"{path}: {error.strerror}") from None
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
+
+
+def read_token(path: Path) -> str:
+    """The content of a token file. Raises BadEnvironment."""
+    try:
+        return path.read_text(encoding="utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise BadEnvironment(f"{path}: {getattr(error, 'strerror', None) or 'not UTF-8'}") from None

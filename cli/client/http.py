@@ -121,7 +121,7 @@ class Client:
         response = self._request_on_shared("POST", path, {}, "application/json", PATIENCE_SECONDS)
         if response.status >= 400:
             raise refusal(response.status, self._parse_object(self._read_body(response)))
-        while part := self._read_part(response):
+        while part := self._read_body(response, PART_BYTES):
             file.write(part)
         return {name.lower(): text for name, text in response.headers.items()}
 
@@ -324,15 +324,9 @@ class Client:
         if server is not None and _compatible_version(server) != _compatible_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))
 
-    def _read_body(self, response: HTTPResponse) -> bytes:
+    def _read_body(self, response: HTTPResponse, max_bytes: int | None = None) -> bytes:
         try:
-            return response.read()
-        except (OSError, HTTPException) as error:
-            raise self._connection_lost(error) from None
-
-    def _read_part(self, response: HTTPResponse) -> bytes:
-        try:
-            return response.read(PART_BYTES)
+            return response.read(max_bytes)
         except (OSError, HTTPException) as error:
             raise self._connection_lost(error) from None
 

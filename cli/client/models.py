@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from rmctl.cli.client.kinds import KINDS, KindName, find_kind
+from rmctl.cli.client.kinds import KindName, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import UsageProblem
 
@@ -42,7 +42,7 @@ class Models(NamedTuple):
 
 def models(session: Session, word: str) -> tuple[KindName, Models]:
     """A kind and the schemas. Only custom kinds need the server."""
-    kind = find_kind(word, KINDS)
+    kind = find_kind(word)
     if kind is not None:
         return kind, built_in()
     kind = session.kind(word)

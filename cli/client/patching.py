@@ -9,7 +9,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.http import MERGE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.output.formats import emit, listed
+from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, say
 from rmctl.cli.views.wire import Document
 
@@ -48,7 +48,7 @@ def print_changed(
 ) -> int:
     """Print `KIND/NAME DONE` for each target, `unchanged` for those in `same`, and the advice; or the documents."""
     if form:
-        emit(found[0] if len(found) == 1 else listed(found), form)
+        emit_all(found, form)
         return 0
     for target in targets:
         out(f"{target} {'unchanged' if target in same else done}")

@@ -68,6 +68,12 @@ def named_targets(words: Sequence[str], find: Finder) -> list[Target]:
     return found
 
 
+def bundle_or_targets(words: Sequence[str], find: Finder) -> list[Target]:
+    """Like `named_targets`, but a single word that is not a kind names a bundle."""
+    bundle = bundle_named(words[0]) if len(words) == 1 and find_kind(words[0]) is None else None
+    return [Target(BUNDLE, bundle)] if bundle else named_targets(words, find)
+
+
 def single_target(words: Sequence[str], find: Finder) -> Target:
     """The only resource, by name."""
     found = named_targets(words, find)

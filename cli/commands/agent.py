@@ -10,9 +10,10 @@ import typer
 
 from rmctl.cli.agent_options import check_address, check_capability, check_capacity, parse_label
 from rmctl.cli.client.address import data_folder
+from rmctl.cli.client.contexts import read_token
 from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.targets import wire_name
-from rmctl.cli.errors import BadEnvironment, UsageProblem
+from rmctl.cli.errors import UsageProblem
 
 DEFAULT_ADDRESS = "127.0.0.1"
 
@@ -119,7 +120,4 @@ def _join_token(flag: str, file: Path | None) -> str:
         raise UsageProblem("--token and --token-file cannot be combined")
     if file is None:
         return flag or os.environ.pop("RM_JOIN_TOKEN", "")
-    try:
-        return file.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadEnvironment(f"{file}: {getattr(error, 'strerror', None) or 'not UTF-8'}") from None
+    return read_token(file)

@@ -28,7 +28,7 @@ from rmctl.cli.errors import (
 )
 from rmctl.cli.manifests.documents import Manifest, load, located
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say, tint, warn
 from rmctl.cli.reporting import restore_keys
@@ -98,7 +98,7 @@ def apply(
         answer = _post(session, paths.BATCH, body | undo, manifests)
         items, guards = answer.get("items", []), answer.get("undoGuards", [])
     if form in ("json", "yaml"):
-        (emit_json if form == "json" else emit_yaml)({"items": items, **admission})
+        emit({"items": items, **admission}, form)
     else:
         _print_changes(items, form, f" ({dry_run} dry run)" if dry_run else "")
     for each in admission.get("admission", {}).get("unplaceable", ()):
@@ -215,7 +215,7 @@ def diff(
     items = send(session, load(files, recursive=recursive), dry_run=True, force=force_conflicts)
     pairs = [(_live(session, item), item) for item in items]
     if form:
-        (emit_json if form == "json" else emit_yaml)({"items": [_diff_document(live, item) for live, item in pairs]})
+        emit({"items": [_diff_document(live, item) for live, item in pairs]}, form)
     else:
         for live, item in pairs:
             _print_diff(live, item)
@@ -324,7 +324,7 @@ def _plan(
     if only:
         items, admission = _with_jobs(items, only), {}
     if form:
-        (emit_json if form == "json" else emit_yaml)({"items": items, **bought, **admission})
+        emit({"items": items, **bought, **admission}, form)
     else:
         print_plan(items)
         out_lines(purchase_lines(bought))

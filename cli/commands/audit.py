@@ -14,10 +14,10 @@ from rmctl.cli.errors import ENVIRONMENT, FAILED, ServerRefused, Unreachable, Us
 from rmctl.cli.output.formats import emit, emit_json
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, safe_lines, say
-from rmctl.cli.typer_app import SETTINGS
+from rmctl.cli.typer_app import command_group
 
 CAPACITY, VERIFY = "capacity", "verify"
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
+app = command_group()
 
 
 def audit(
@@ -103,9 +103,6 @@ def doctor(
         say(f"{safe(str(bundle))} written, without secrets and the values of env, parameters, files and arguments")
     failed = any(one.state == "FAIL" for found in sections.values() for one in found)
     return ENVIRONMENT if failed else 0
-
-
-app.callback()(lambda: None)
 
 
 @app.command("queue")

@@ -10,17 +10,18 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.address import Address, parse_address
-from rmctl.cli.client.contexts import contexts_file, write_private
+from rmctl.cli.client.contexts import contexts_file, read_token, write_private
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import BadEnvironment, ServerRefused, UsageProblem
-from rmctl.cli.output.durations import age, seconds
+from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit, emit_json, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
-from rmctl.cli.typer_app import SETTINGS
+from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import World
+from rmctl.resources.durations import format_age
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
+app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the user, as recorded in the audit log")]
 ContextName = Annotated[str, typer.Argument(metavar="NAME", help="name of the context")]
 Role = Annotated[str, typer.Option("--role", metavar="ROLE", help="viewer, operator or admin")]
@@ -29,9 +30,6 @@ SERVER_NAME = "server.rmctl"
 """A name in every server certificate, whatever the address of the server is."""
 LOCAL = "local"
 """`rmctl config use local` selects no context: the socket in the default data folder."""
-
-
-app.callback()(lambda: None)
 
 
 @app.command("token")
@@ -86,7 +84,13 @@ def users(context: typer.Context) -> int:
         return 0
     world = World(session.now())
     rows = [
-        (one["name"], one["role"], one["shows"], age(world.since(one["createdAt"]) or 0), one.get("expiresAt", "-"))
+        (
+            one["name"],
+            one["role"],
+            one["shows"],
+            format_age(world.since(one["createdAt"]) or 0),
+            one.get("expiresAt", "-"),
+        )
         for one in answer["items"]
     ]
     table: list[tuple[str, ...]] = [("NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"), *rows]
@@ -191,7 +195,7 @@ def add(
     if default_project:
         entry["project"] = default_project
     if token_file is not None:
-        entry["token"] = _read_file(token_file)
+        entry["token"] = read_token(token_file)
         if not entry["token"]:
             raise UsageProblem(f"--token-file {token_file}: is empty")
     for key, path in (("certificate", certificate_file), ("authority", authority_file)):
@@ -359,10 +363,3 @@ def _write_contexts(document: dict[str, Any]) -> None:
     beside.unlink(missing_ok=True)
     write_private(beside, "\n".join(text) + "\n")
     beside.replace(path)
-
-
-def _read_file(path: Path) -> str:
-    try:
-        return path.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadEnvironment(f"{path}: {getattr(error, 'strerror', None) or 'not UTF-8'}") from None

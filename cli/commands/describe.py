@@ -15,7 +15,7 @@ from rmctl.cli.client.targets import Target, named_targets
 from rmctl.cli.commands.events import event_lines, events_of
 from rmctl.cli.commands.records import effect_cells, run_cells
 from rmctl.cli.errors import ServerRefused
-from rmctl.cli.output.formats import emit, emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import grid, lines
 from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.cli.views import finalizers
@@ -61,7 +61,7 @@ def why(
     for number, target in enumerate(named_targets(what, session.kind)):
         report = _get_report(session, target)
         if form:
-            (emit_json if form == "json" else emit_yaml)(report)
+            emit(report, form)
             continue
         if number:
             out()

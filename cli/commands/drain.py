@@ -19,7 +19,7 @@ from rmctl.cli.client.waiting import READY, stalled
 from rmctl.cli.client.watching import Change, Deadline, Topic, watch_all
 from rmctl.cli.errors import NO_PLACE, Stalled, UsageProblem
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, listed
+from rmctl.cli.output.formats import emit, emit_all
 from rmctl.cli.output.progress import Progress, open_progress
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say, warn
@@ -158,7 +158,7 @@ def uncordon(
     if form:
         jobs = {item["node"]: item["jobs"] for item in answer["items"]}
         found = [{**fetch(session, one), **({"jobs": jobs[one.name]} if jobs.get(one.name) else {})} for one in targets]
-        emit(found[0] if len(found) == 1 else listed(found), form)
+        emit_all(found, form)
         return 0
     for item in answer["items"]:
         out(f"node/{safe(item['node'])} {'would be ' if dry_run else ''}uncordoned")
@@ -190,14 +190,11 @@ def _targets(session: Session, names: Sequence[str], selector: str) -> list[Targ
         raise UsageProblem("name nodes, or select them with -l SELECTOR", hint="rmctl drain --help")
     if names:
         return nodes(names)
-    found = [Target(NODE, str(metadata(node)["name"])) for node in _selected(session, selector)]
+    selected = fetch_all(session, NODE, {"labelSelector": selector}).items
+    found = [Target(NODE, str(metadata(node)["name"])) for node in selected]
     if not found:
         raise UsageProblem(f'-l "{selector}": no node has these labels', hint="rmctl get nodes -o wide")
     return found
-
-
-def _selected(session: Session, selector: str) -> list[Document]:
-    return fetch_all(session, NODE, {"labelSelector": selector}).items
 
 
 def _preview(session: Session, body: Mapping[str, Any]) -> Document:
@@ -227,7 +224,7 @@ def _start(session: Session, body: Mapping[str, Any], form: str, *, wait: bool) 
     items = answer["items"]
     if not wait:
         if form:
-            emit(items[0]["drain"] if len(items) == 1 else listed([item["drain"] for item in items]), form)
+            emit_all([item["drain"] for item in items], form)
             return 0
         words = {"created": "started", "tightened": "made stricter", "unchanged": "runs already"}
         for item in items:
@@ -246,7 +243,7 @@ def _start(session: Session, body: Mapping[str, Any], form: str, *, wait: bool) 
         )
         raise
     if form:
-        emit(ended[0] if len(ended) == 1 else listed(ended), form)
+        emit_all(ended, form)
     problems = [problem for found in ended if (problem := _problem(found))]
     for found in ended:
         if not form and not _problem(found):

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
-from rmctl.cli.client.kinds import KINDS, find_kind
+from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.models import Models, Schema, models
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import UsageProblem
@@ -202,7 +202,7 @@ def schema(
     from rmctl.resources.registry import BY_NAME
 
     if word:
-        kind = find_kind(word, KINDS)
+        kind = find_kind(word)
         if kind is None or kind.name not in BY_NAME:
             raise UsageProblem(f'no built-in kind "{word}"', hint=f"kinds: {', '.join(BY_NAME)}")
         emit({"$schema": SCHEMA_DRAFT, **_manifest(kind.name)}, form)

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli import messages
-from rmctl.cli.client.kinds import KINDS, find_kind
+from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.terminal import out, say
@@ -72,7 +72,7 @@ def init(
         from rmctl.cli.new_kind import write
 
         return write(Path.cwd(), name)
-    found = find_kind(kind, KINDS)
+    found = find_kind(kind)
     if found is None or found.name not in STARTERS:
         raise UsageProblem(f'"{kind}": must be one of {", ".join(STARTERS)}, resource-manager')
     problem = label_problem(name)

@@ -11,7 +11,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import nodes
 from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, listed
+from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, safe, say
 from rmctl.resources.instants import rfc3339, timestamp
 
@@ -58,7 +58,7 @@ def interrupt(
     }
     items = session.client.send("POST", paths.INTERRUPT, body)["items"]
     if form:
-        emit(items[0]["interruption"] if len(items) == 1 else listed([item["interruption"] for item in items]), form)
+        emit_all([item["interruption"] for item in items], form)
         return 0
     for item in items:
         out(f"node/{safe(item['node'])} {OUTCOMES.get(item['outcome'], item['outcome'])}")

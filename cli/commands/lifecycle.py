@@ -8,15 +8,15 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, find_jobs
-from rmctl.cli.client.kinds import BUNDLE, MIGRATION, NODE, find_kind
+from rmctl.cli.client.kinds import MIGRATION, NODE
 from rmctl.cli.client.patching import change, patch, print_changed
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, bundle_named, named_targets
+from rmctl.cli.client.targets import Target, bundle_or_targets, named_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, READY, await_goal, await_ready, parse_goal, paused_rollouts
 from rmctl.cli.commands.audit import finding_cells
 from rmctl.cli.errors import ServerRefused, UsageProblem
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, label, listed
+from rmctl.cli.output.formats import emit, emit_all, label, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
 from rmctl.cli.views.wire import Document, condition, ready, spec, status
@@ -111,8 +111,7 @@ def restart(
     session: Session = context.obj
     limit = seconds(timeout, "--timeout")
     form = session.output("json", "yaml", "name")
-    bundle = bundle_named(what[0]) if len(what) == 1 and find_kind(what[0]) is None else None
-    targets = [Target(BUNDLE, bundle)] if bundle else named_targets(what, session.kind)
+    targets = bundle_or_targets(what, session.kind)
     for target in targets:
         if target.kind.name not in RESTARTABLE:
             raise UsageProblem(f"{target}: only bundles, jobs and node services can be restarted")
@@ -124,7 +123,7 @@ def restart(
     if wait and awaited:
         found = [*runs, *await_ready(session, awaited, limit)]
     if form:
-        emit(found[0] if len(found) == 1 else listed(found), form)
+        emit_all(found, form)
         return 0
     for target, document in zip(by_clock, runs, strict=True):
         out(
@@ -210,7 +209,7 @@ def reconcile(
         for target in targets
     ]
     if form in ("json", "yaml"):
-        emit(found[0] if len(found) == 1 else listed(found), form)
+        emit_all(found, form)
         return 0
     for target in targets:
         out(str(target) if form == "name" else f"{target} queued")

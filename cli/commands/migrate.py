@@ -20,7 +20,7 @@ from rmctl.cli.client.watching import Deadline, Topic, watch
 from rmctl.cli.errors import INTERRUPTED, NoPlace, ServerRefused, Stalled, UsageProblem
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, safe, say
-from rmctl.cli.typer_app import SETTINGS
+from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import Document, condition, holds, moment, ready, status, time_of_day, title
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import NOT_READY
@@ -29,8 +29,7 @@ CONFLICT = 409
 MIGRATION_NAME = re.compile(r"(?:(?:migrations?|mig)/)?([0-9a-f]{8})")
 FLAGS = {"spec.targetNodeId": "--to", "spec.strategy": "--strategy"}
 """Field of a migration to the flag that sets it."""
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
-app.callback()(lambda: None)
+app = command_group()
 
 
 def migrate(

@@ -18,7 +18,7 @@ from rmctl.cli.client.targets import Target, nodes, wire_name
 from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, safe, say, warn
-from rmctl.cli.typer_app import SETTINGS
+from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import ready
 from rmctl.resources.instants import rfc3339
 
@@ -30,14 +30,11 @@ EXISTS = (
 LOCAL_ONLY = "Only this machine can reach the server. For other machines, start the server with --agents HOST:PORT."
 LOST = "rmctl/lost"
 LOST_REASON = "rmctl/lost-reason"
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
+app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the node")]
 Pool = Annotated[str, typer.Option("--pool", metavar="POOL", help="pool of the node [default: default]")]
 Labels = Annotated[list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="label of the node; repeatable")]
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
-
-
-app.callback()(lambda: None)
 
 
 @app.command("token")

@@ -7,13 +7,12 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import BUNDLE, find_kind
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.targets import Target, bundle_named, named_targets
+from rmctl.cli.client.targets import bundle_or_targets
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, listed
+from rmctl.cli.output.formats import emit_all
 from rmctl.cli.output.terminal import out, say
 
 PROMOTABLE = ("bundle", "node-service")
@@ -38,8 +37,7 @@ def promote(
     session: Session = context.obj
     limit = seconds(timeout, "--timeout")
     form = session.output("json", "yaml", "name")
-    bundle = bundle_named(what[0]) if len(what) == 1 and find_kind(what[0]) is None else None
-    targets = [Target(BUNDLE, bundle)] if bundle else named_targets(what, session.kind)
+    targets = bundle_or_targets(what, session.kind)
     for target in targets:
         if target.kind.name not in PROMOTABLE:
             raise UsageProblem(f"{target}: only bundles and node services can be promoted")
@@ -52,7 +50,7 @@ def promote(
         elif not form:
             out(f"{target} {'promoted' if result['outcome'] == 'promoted' else 'unchanged: nothing to promote'}")
     if form in ("json", "yaml"):
-        emit(results[0] if len(results) == 1 else listed(results), form)
+        emit_all(results, form)
     if wait:
         await_ready(session, targets, limit)
     elif not form and any(result["outcome"] == "promoted" for result in results):

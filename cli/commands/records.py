@@ -14,7 +14,7 @@ from rmctl.cli.client.projects import refuse_name
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
 from rmctl.cli.errors import ServerRefused, UsageProblem
-from rmctl.cli.output.formats import FORMATS, emit, emit_json, listed
+from rmctl.cli.output.formats import emit, emit_json, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
 from rmctl.cli.typer_app import SETTINGS
@@ -45,7 +45,7 @@ def show_records(session: Session, what: Sequence[str], form: str, *, all_projec
     if form and form not in ("wide", "name"):
         emit(listed(found), form)
         return 0
-    if form not in ("", "wide", *FORMATS) or form == "name":
+    if form == "name":
         raise UsageProblem("records have no names; -o json, yaml or jsonpath=…")
     if not found:
         say(f"no {what[0].lower()}")

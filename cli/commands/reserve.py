@@ -17,7 +17,7 @@ from rmctl.cli.client.waiting import Value, await_goal
 from rmctl.cli.commands.apply import MANAGER
 from rmctl.cli.errors import NO_PLACE, UsageProblem
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit, emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, out_lines, say
 from rmctl.cli.views.reservation_preview import preview_lines
 from rmctl.cli.views.wire import Document, condition, holds
@@ -124,7 +124,7 @@ def _preview(session: Session, document: dict[str, Any]) -> int:
     (item,) = session.client.send("POST", paths.PLAN, {"fieldManager": MANAGER, "documents": [document]})["items"]
     preview = item.get("preview") or {}
     if form:
-        (emit_json if form == "json" else emit_yaml)(preview)
+        emit(preview, form)
     else:
         out_lines(preview_lines(preview))
     return 0 if preview.get("fits") else NO_PLACE

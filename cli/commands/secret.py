@@ -10,17 +10,16 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import BadManifest, Problem, UsageProblem
-from rmctl.cli.output.durations import age
 from rmctl.cli.output.formats import emit, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say, warn
-from rmctl.cli.typer_app import SETTINGS
+from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import World
+from rmctl.resources.durations import format_age
 from rmctl.resources.names import label_problem
 from rmctl.resources.records.messages import abridged
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
-app.callback()(lambda: None)
+app = command_group()
 MAX_BYTES = 64 * 1024
 MIN_MASKED_CHARACTERS = 6
 """Shorter values are not masked in logs, since they also occur in ordinary text."""
@@ -122,4 +121,10 @@ def _cells(one: dict[str, Any], around: World) -> tuple[str, ...]:
     since = around.since(one.get("setAt"))
     used = abridged(one.get("usedBy") or (), MAX_NAMED_USERS)
     digest = "value missing" if one.get("missing") else str(one.get("digest", ""))
-    return (str(one.get("name")), str(one.get("key")), digest, age(since) if since is not None else "-", used or "-")
+    return (
+        str(one.get("name")),
+        str(one.get("key")),
+        digest,
+        format_age(since) if since is not None else "-",
+        used or "-",
+    )

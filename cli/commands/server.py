@@ -14,14 +14,14 @@ from rmctl.cli.client.address import data_folder
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Deadline
 from rmctl.cli.errors import CliError, ServerRefused, TimedOut, Unreachable, UsageProblem
-from rmctl.cli.output.durations import seconds, span
+from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.cli.typer_app import SETTINGS
 from rmctl.cli.views.wire import World
-from rmctl.resources.durations import format_age
+from rmctl.resources.durations import format_age, format_duration
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
 STOP_TIMEOUT = "30s"
@@ -81,7 +81,7 @@ def status(context: typer.Context) -> int:
         emit(found, form)
         return 0
     since = World(session.now()).since(found.get("startedAt"))
-    uptime = f", up {span(since)}" if since is not None else ""
+    uptime = f", up {format_duration(since)}" if since is not None else ""
     out(f"server running at {session.address}, pid {found.get('pid')}{uptime}")
     out()
     hidden = ("pid", "kind", "apiVersion", "metadata")
@@ -169,7 +169,7 @@ def _await_exit(session: Session, timeout: float, pid: object) -> None:
             session.client.get(paths.SERVER)
             time.sleep(POLL_SECONDS)
         except TimeoutError:
-            raise TimedOut(f"the server is still running after {span(timeout)}") from None
+            raise TimedOut(f"the server is still running after {format_duration(timeout)}") from None
         except CliError as error:
             if isinstance(error, Unreachable):
                 if _has_exited(session, error, pid):

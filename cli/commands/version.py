@@ -9,7 +9,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.commit import find_commit
-from rmctl.cli.output.formats import emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, safe
 from rmctl.resources.version import VERSION
 
@@ -32,7 +32,7 @@ def version(
         if not form:
             out(_line(f"server  {found['server']}  {session.address}", found["serverCommit"]))
     if form:
-        (emit_json if form == "json" else emit_yaml)({name: value for name, value in found.items() if value})
+        emit({name: value for name, value in found.items() if value}, form)
     return 0
 
 

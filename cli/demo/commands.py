@@ -15,15 +15,12 @@ from rmctl.cli.client.targets import named_targets
 from rmctl.cli.errors import FOUND_DIFFERENCES, UsageProblem
 from rmctl.cli.output.formats import emit_json, emit_yaml
 from rmctl.cli.output.terminal import out, safe, say
-from rmctl.cli.typer_app import SETTINGS
+from rmctl.cli.typer_app import command_group
 
-app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True, context_settings=SETTINGS)
+app = command_group()
 DECISIONS = ("PlacementDecision", "PlacementFailed")
 HEAD = "5f2c" * 10
 REPOSITORY, NUMBER = "acme/site", 12
-
-
-app.callback()(lambda: None)
 
 
 def forge(

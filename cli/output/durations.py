@@ -1,4 +1,4 @@
-"""Durations: as people write them in flags, and as they are printed."""
+"""Durations as people write them in flags."""
 
 from __future__ import annotations
 
@@ -6,10 +6,6 @@ import re
 
 from rmctl.cli import messages
 from rmctl.cli.errors import UsageProblem
-from rmctl.resources.durations import format_age as age
-from rmctl.resources.durations import format_duration as span
-
-__all__ = ["age", "seconds", "span"]
 
 PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)", re.ASCII)
 SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}

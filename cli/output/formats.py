@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from rmctl.cli.output.terminal import out, safe, safe_json, use_utf8
@@ -41,6 +42,11 @@ def emit(document: Document, form: str) -> None:
         sys.stdout.write(text if text.endswith("\n") else text + "\n")
 
 
+def emit_all(documents: Sequence[Document], form: str) -> None:
+    """Prints a single document as it is, and any other number as a List."""
+    emit(documents[0] if len(documents) == 1 else listed(documents), form)
+
+
 def emit_json(document: Any, *, compact: bool = False) -> None:
     """Indented, or on one line."""
     use_utf8()
@@ -49,24 +55,29 @@ def emit_json(document: Any, *, compact: bool = False) -> None:
 
 
 def emit_yaml(document: Document) -> None:
-    import io
+    text = dump_yaml(document, _represent)
+    if safe(text.replace("\n", "")) != text.replace("\n", ""):
+        text = dump_yaml(document, _represent, allow_unicode=False)
+    use_utf8()
+    out(text.rstrip("\n"))
 
+
+def dump_yaml(document: Document, represent_text: Callable[[Any, str], Any], *, allow_unicode: bool = True) -> str:
+    """`represent_text` chooses the style of each string."""
     from ruamel.yaml import YAML
     from ruamel.yaml.representer import RoundTripRepresenter
 
-    class Blocks(RoundTripRepresenter):
+    class Representer(RoundTripRepresenter):
         """A class of its own, since representers are added to the whole class."""
 
-    Blocks.add_representer(str, _represent)
+    Representer.add_representer(str, represent_text)
     yaml = YAML(typ="rt", pure=True)
-    yaml.Representer = Blocks
+    yaml.Representer = Representer
     yaml.width = 4096
-    text = _dump(yaml, document, io.StringIO())
-    if safe(text.replace("\n", "")) != text.replace("\n", ""):
-        yaml.allow_unicode = False
-        text = _dump(yaml, document, io.StringIO())
-    use_utf8()
-    out(text.rstrip("\n"))
+    yaml.allow_unicode = allow_unicode
+    buffer = io.StringIO()
+    yaml.dump(document, buffer)
+    return buffer.getvalue()
 
 
 def has_lines(text: str) -> bool:
@@ -76,8 +87,3 @@ def has_lines(text: str) -> bool:
 
 def _represent(representer: Any, text: str) -> Any:
     return representer.represent_scalar("tag:yaml.org,2002:str", text, style="|" if has_lines(text) else None)
-
-
-def _dump(yaml: Any, document: Document, buffer: Any) -> str:
-    yaml.dump(document, buffer)
-    return str(buffer.getvalue())

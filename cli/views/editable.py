@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import io
 from typing import Any
 
-from rmctl.cli.output.formats import has_lines
+from rmctl.cli.output.formats import dump_yaml, has_lines
 from rmctl.cli.views.wire import Document, metadata, spec
 
 
@@ -26,19 +25,7 @@ def editable(document: Document) -> Document:
 
 def as_yaml(document: Document) -> str:
     """Quotes strings that would be read back as another type."""
-    from ruamel.yaml import YAML
-    from ruamel.yaml.representer import RoundTripRepresenter
-
-    class Quoting(RoundTripRepresenter):
-        """A class of its own, since representers are added to the whole class."""
-
-    Quoting.add_representer(str, _text)
-    yaml = YAML(typ="rt", pure=True)
-    yaml.Representer = Quoting
-    yaml.width = 4096
-    buffer = io.StringIO()
-    yaml.dump(document, buffer)
-    return buffer.getvalue()
+    return dump_yaml(document, _text)
 
 
 def merge_patch(before: Any, after: Any) -> Document:

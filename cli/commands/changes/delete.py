@@ -16,7 +16,7 @@ from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, Gone, await_goal
 from rmctl.cli.errors import ServerRefused, UsageProblem
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, say
 
@@ -86,7 +86,7 @@ def delete(
     if form in ("json", "yaml"):
         items = [{"kind": target.kind.name, "name": target.name, "outcome": outcome} for target in asked]
         if not missing or ignore_not_found:
-            (emit_json if form == "json" else emit_yaml)({"items": items})
+            emit({"items": items}, form)
     else:
         for target in asked:
             out(str(target) if form == "name" else f"{target} {outcome}")
@@ -160,7 +160,7 @@ def _force_delete(session: Session, targets: Sequence[Target], uid: str, reason:
         elif form == "name":
             out(str(target))
     if form in ("json", "yaml"):
-        (emit_json if form == "json" else emit_yaml)({"items": answers})
+        emit({"items": answers}, form)
     elif not form and any(answer.get("left") for answer in answers):
         say("The items listed may still exist. Next: rmctl audit capacity")
     return 0

@@ -13,7 +13,7 @@ from rmctl.cli.client.waiting import DEFAULT_TIMEOUT, await_ready
 from rmctl.cli.commands.apply import fits, print_plan
 from rmctl.cli.errors import NO_PLACE, UsageProblem
 from rmctl.cli.output.durations import seconds
-from rmctl.cli.output.formats import emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out_lines, say
 from rmctl.cli.views.prices import purchase_lines
 
@@ -47,7 +47,7 @@ def undo(
     answer = request_undo(session, [_wish(session, target, to) for target in targets], dry_run=bool(dry_run))
     items = answer.get("items", [])
     if form in ("json", "yaml"):
-        (emit_json if form == "json" else emit_yaml)({key: answer[key] for key in answer if key != "apiVersion"})
+        emit({key: answer[key] for key in answer if key != "apiVersion"}, form)
     elif form:
         out_lines(map(str, targets))
     elif dry_run:

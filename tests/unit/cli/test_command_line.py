@@ -12,7 +12,8 @@ from rmctl.cli.client.targets import job_words, jobs, named_targets, nodes, targ
 from rmctl.cli.client.waiting import READY, Created, Gone, Value, WaitCondition, parse_goal
 from rmctl.cli.errors import CliError, UnknownKind
 from rmctl.cli.flags import Flags, split
-from rmctl.cli.output.durations import age, seconds, span
+from rmctl.cli.output.durations import seconds
+from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.registry import KINDS as REGISTERED
 
 
@@ -203,7 +204,7 @@ def test_what_is_no_duration_is_a_usage_error(text: str) -> None:
 
 
 def test_ages_and_spans_are_short() -> None:
-    assert [age(n) for n in (-1, 0, 59.9, 60, 3599, 86399, 86400 * 12)] == [
+    assert [format_age(n) for n in (-1, 0, 59.9, 60, 3599, 86399, 86400 * 12)] == [
         "0s",
         "0s",
         "59s",
@@ -213,7 +214,7 @@ def test_ages_and_spans_are_short() -> None:
         "12d",
     ]
     lengths = (2.5, 3, 36.4, 60, 364, 11520, 86400 * 2)
-    assert [span(n) for n in lengths] == ["2.5s", "3s", "36s", "1m", "6m04s", "3h12m", "2d"]
+    assert [format_duration(n) for n in lengths] == ["2.5s", "3s", "36s", "1m", "6m04s", "3h12m", "2d"]
 
 
 @pytest.mark.parametrize(
