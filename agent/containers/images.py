@@ -19,7 +19,7 @@ from rmctl.agent.containers.engine import Engine, EngineError, Image, Unreachabl
 from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import Progress, explain, is_lasting
 from rmctl.agent.containers.removal import PulledImages, is_full, references_of
-from rmctl.agent.containers.sockets import check_engine, list_sockets
+from rmctl.agent.errors import SettingsRefused
 from rmctl.agent.order import Applied, Deferred
 from rmctl.agent.tasks import supervised
 from rmctl.api.proto.translate import MOST_IMAGES
@@ -41,6 +41,11 @@ FAILED, LASTS = "PULL_FAILED", "PULL_REFUSED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
 T = TypeVar("T")
 log = structlog.get_logger()
+NO_ENGINE = "none"
+UNIX = "unix:"
+USER_SOCKETS = ("docker.sock", "podman/podman.sock")
+"""Below XDG_RUNTIME_DIR."""
+SYSTEM_SOCKETS = (Path("/var/run/docker.sock"), Path("/run/podman/podman.sock"))
 
 
 @dataclass(frozen=True)
@@ -330,3 +335,25 @@ async def _call(engine: Engine, work: Callable[[Engine], T]) -> T:
         return await to_thread.run_sync(run, abandon_on_cancel=True)
     finally:
         engine.cut()
+
+
+def check_engine(setting: str) -> None:
+    """Raises SettingsRefused unless it is empty, `none` or `unix:/PATH`."""
+    if setting not in ("", NO_ENGINE) and _socket_path(setting) is None:
+        raise SettingsRefused(f'--engine: "{setting}" is neither unix:/PATH nor {NO_ENGINE}')
+
+
+def list_sockets(setting: str, environment: Mapping[str, str]) -> tuple[Path, ...]:
+    """The sockets to try, the best first. Only unix sockets count, since jobs run on this machine."""
+    chosen = setting or environment.get("DOCKER_HOST", "")
+    if chosen:
+        path = _socket_path(chosen)
+        return () if path is None else (path,)
+    folder = environment.get("XDG_RUNTIME_DIR")
+    own = () if not folder else tuple(Path(folder, name) for name in USER_SOCKETS)
+    return (*own, *SYSTEM_SOCKETS)
+
+
+def _socket_path(address: str) -> Path | None:
+    path = "/" + address.removeprefix(UNIX).lstrip("/")
+    return Path(path) if address.startswith(f"{UNIX}/") and path != "/" else None

@@ -11,7 +11,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.watching import Outage
 from rmctl.cli.errors import CliError, Stalled, Unreachable
 from rmctl.cli.output.terminal import safe, say, warn
-from rmctl.cli.views.interrupted import interrupted_lines
+from rmctl.cli.views.changes import interrupted_lines
 from rmctl.cli.views.wire import Document
 from rmctl.resources.names import shown
 

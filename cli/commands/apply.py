@@ -32,12 +32,9 @@ from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say, tint, warn
 from rmctl.cli.reporting import restore_keys
-from rmctl.cli.views import reservation_preview
+from rmctl.cli.views.changes import change_lines, interrupted_lines, kept_lines
 from rmctl.cli.views.editable import as_yaml, editable
-from rmctl.cli.views.interrupted import interrupted_lines
-from rmctl.cli.views.kept_fields import kept_lines
-from rmctl.cli.views.prices import purchase_lines
-from rmctl.cli.views.spare_changes import change_lines
+from rmctl.cli.views.previews import preview_lines, purchase_lines
 from rmctl.cli.views.wire import Document, title
 from rmctl.resources.names import shown
 
@@ -360,7 +357,7 @@ def print_plan(items: Sequence[Item]) -> None:
             out(safe(f"restarts: {', '.join(map(str, item['restarts']))}"))
         for text in _kept_fields(item):
             say(text)
-        out_lines(f"  {line}" for line in reservation_preview.preview_lines(item.get("preview") or {"fits": True}))
+        out_lines(f"  {line}" for line in preview_lines(item.get("preview") or {"fits": True}))
         if "placements" not in item:  # those of a bundle have their problems beside them
             out_lines(f"  {safe(text)}" for text in item.get("warnings") or ())
         placements = item.get("placements") or ()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -18,7 +18,6 @@ from rmctl.cli.errors import ServerRefused
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import grid, lines
 from rmctl.cli.output.terminal import out, out_lines, safe
-from rmctl.cli.views import finalizers
 from rmctl.cli.views.summary import Summary, first_line
 from rmctl.cli.views.wire import Document, World, conditions, metadata, status, title
 from rmctl.resources.durations import format_duration
@@ -27,6 +26,22 @@ from rmctl.resources.records.messages import shortened
 
 MAX_EVENTS = 20
 MAX_EFFECTS = 10
+
+
+class Keeper(NamedTuple):
+    """The owner of a finalizer does the cleanup that a deletion waits for, and removes it once the condition is met."""
+
+    owner: str
+    condition: str
+
+
+KEEPERS = {
+    "rmctl/jobs": Keeper("the bundle or node service", "all of its jobs are deleted"),
+    "rmctl/services": Keeper("the node", "the node services on it have stopped"),
+    "rmctl/instance": Keeper("the job", "none of its instances can be alive"),
+    "rmctl/effects": Keeper("the server", "none of its effects is pending"),
+}
+UNKNOWN_KEEPER = Keeper("another manager", "that manager removes it")
 
 
 def describe(
@@ -131,7 +146,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     _section("Runs", lines([run_cells(run, world) for run in _runs(session, document)]))
     for owner in meta.get("ownerReferences") or ():
         out(safe(f"Owner       {owner.get('kind')}/{owner.get('name')}"))
-    if waits := finalizers.rows(document, world):
+    if waits := _finalizer_rows(document, world):
         _section("Waits for", lines(waits))
     else:
         _print_sections(session, [section for section in details if section["id"] == "children"])
@@ -144,7 +159,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
 
         _section("Spec (with defaults and sources)", effective_lines(session, document))
     if _may_ask_why(session, target):
-        steps = finalizers.next_steps(document) or report.get("nextAfterDescribe")
+        steps = _deletion_steps(document) or report.get("nextAfterDescribe")
         _print_steps(session, steps or [f"rmctl why {title(document)}"])
 
 
@@ -184,3 +199,22 @@ def _aligned(rows: Sequence[Any]) -> list[str]:
 def _print_steps(session: Session, steps: Iterable[str]) -> None:
     for number, step in enumerate(steps):
         out(safe(f"{'      ' if number else 'Next: '}{session.scope_commands(step)}"))
+
+
+def _finalizer_rows(document: Document, world: World) -> list[tuple[str, ...]]:
+    """Finalizer, owner, age of the deletion and condition; empty unless the resource is being deleted."""
+    age = world.since(metadata(document).get("deletionTimestamp"))
+    if age is None:
+        return []
+    found = ((str(name), KEEPERS.get(name, UNKNOWN_KEEPER)) for name in metadata(document).get("finalizers") or ())
+    return [
+        (name, f"kept by {owner}", format_duration(age), f"until {condition}") for name, (owner, condition) in found
+    ]
+
+
+def _deletion_steps(document: Document) -> list[str]:
+    """The commands for a deletion that does not finish; empty unless the resource is being deleted."""
+    if metadata(document).get("deletionTimestamp") is None:
+        return []
+    name = title(document)
+    return [f"rmctl why {name}   or, to skip the cleanup, rmctl delete --force --reason TEXT {name}"]

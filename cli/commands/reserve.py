@@ -19,7 +19,7 @@ from rmctl.cli.errors import NO_PLACE, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, out_lines, say
-from rmctl.cli.views.reservation_preview import preview_lines
+from rmctl.cli.views.previews import preview_lines
 from rmctl.cli.views.wire import Document, condition, holds
 
 ANSWER_SECONDS = "1m"

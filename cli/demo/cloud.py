@@ -24,7 +24,7 @@ from rmctl.cli.manifests.documents import load
 from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
-from rmctl.cli.views.prices import purchase_lines
+from rmctl.cli.views.previews import purchase_lines
 from rmctl.cli.views.wire import ready, status
 from rmctl.resources.durations import format_duration
 

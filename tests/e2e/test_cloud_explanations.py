@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.pages.detail import detail
-from rmctl.cli.views.prices import purchase_lines
+from rmctl.cli.views.previews import purchase_lines
 from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.resources.instants import rfc3339

@@ -10,14 +10,13 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.explain.visibility import for_limited_caller
-from rmctl.api.http.large_applies import turn_notice
+from rmctl.api.http.notices import RESUME, pause_notice, turn_notice
 from rmctl.api.http.presentation import with_live_status
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
 from rmctl.api.http.presenters.report import Report, Section
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.roles import action_paths
-from rmctl.api.http.server_pause import RESUME, pause_notice
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration

@@ -10,11 +10,11 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request, not_found
 from rmctl.api.http.resources import uncordoning
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
-from rmctl.api.http.server_pause import pause_warnings
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec

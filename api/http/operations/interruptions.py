@@ -7,11 +7,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import audit, messages
+from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.drains import check_nodes, read_nodes
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.api.http.server_pause import pause_warnings
 from rmctl.controllers.fleet import interruptions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339

@@ -13,6 +13,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, messages, projects
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
+from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.operations.undo_verdict import Wait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
@@ -22,7 +23,6 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_o
 from rmctl.api.http.resources.planning import plan_document
 from rmctl.api.http.resources.references import References, warn_of_empty_volumes
 from rmctl.api.http.roles import action_paths
-from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import NOT_UNDONE, undone_fields
 from rmctl.controllers.expansion import template_names

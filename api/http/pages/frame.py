@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rmctl.api.http.server_pause import pause_notice
+from rmctl.api.http.notices import pause_notice
 from rmctl.controllers.fleet.status_index import Lines
 from rmctl.store.db.transaction import Tx
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from rmctl.api.http.notices import pause_notice
 from rmctl.api.http.pages.parts.charts import Bar, Span, Timeline, bar, timeline
 from rmctl.api.http.pages.parts.entries import Entry, entries, read_resources
 from rmctl.api.http.pages.render import address
 from rmctl.api.http.presenters.drain import JOB_ORDER
-from rmctl.api.http.server_pause import pause_notice
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.controllers.move_rules import is_past_return

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.api.http.explain.visibility import permitted_step
+from rmctl.api.http.notices import RESUME, pause_notice
 from rmctl.api.http.pages.parts.causes import MAX_CAUSES, Cause, causes, headline
 from rmctl.api.http.pages.parts.entries import Entry, Event, Room, entries, events_of, read_resources, rooms
 from rmctl.api.http.pages.parts.trends import DAY_BY_HOURS, Trend, read_trends
 from rmctl.api.http.pages.render import HOME, format_vcpu
-from rmctl.api.http.server_pause import RESUME, pause_notice
 from rmctl.api.http.summary import counted
 from rmctl.controllers.fleet.status_index import Line, Lines
 from rmctl.resources.kind import Kind

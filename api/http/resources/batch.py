@@ -14,13 +14,13 @@ from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, messages, projects, queries
 from rmctl.api.http.envelope import Submission
+from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Cause, Denied, Problem, TimedOut, bad_request, combine, translate
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import limits, writes
 from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.resources.references import References
-from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
 from rmctl.resources.canonical_json import Document

@@ -10,14 +10,13 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from rmctl.api.http import audit, envelope, json_yaml, messages, presentation, projects, queries
-from rmctl.api.http.large_applies import list_warnings, turn_warnings
+from rmctl.api.http.notices import list_warnings, pause_warnings, turn_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import deletions, limits, lists, patches, tables, watches, writes
 from rmctl.api.http.resources.references import References, warn_of_lost_volumes
-from rmctl.api.http.server_pause import pause_warnings
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document

@@ -2,25 +2,57 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import messages, queries
+from rmctl.api.http import messages, queries, roles
+from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.resources import batch, writes
 from rmctl.api.http.resources.admission import Foresight, copy_fleet, foresee
-from rmctl.api.http.resources.catalog_previews import CatalogPreviews, catalog_summaries, catalog_warnings
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.api.http.server_pause import pause_warnings
-from rmctl.api.http.services import Services
+from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
-from rmctl.controllers.current_catalogs import use_in_draft
+from rmctl.controllers.catalog_report import catalog_status
+from rmctl.controllers.current_catalogs import Catalogs, use_in_draft
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import has_new_spec
+
+CATALOG_TIMEOUT_SECONDS = 20.0
+
+
+class CatalogPreviews:
+    """Looks up the catalogs of pools that are planned but not applied, so that a plan can name types and prices.
+
+    One lookup runs at a time, outside of any transaction.
+    """
+
+    def __init__(self, services: Services) -> None:
+        self._preview = services.preview_catalogs
+        self._thread = ThreadPoolExecutor(1, "http-catalog")
+
+    def are_open_to(self, caller: Caller) -> bool:
+        """A lookup uses the server's cloud credentials, so the caller must be someone who could apply the pool."""
+        may_apply = roles.allows(caller, roles.need(f"{ROOT}/batch", "POST")) and not caller.is_limited
+        return self._preview is not None and may_apply
+
+    async def look_up(self, pools: Sequence[Pool]) -> dict[str, Catalogs]:
+        """By pool name. Pools whose provider does not respond in time are left out."""
+        assert self._preview is not None
+        previews: dict[str, Catalogs] = {}
+        try:
+            async with asyncio.timeout(CATALOG_TIMEOUT_SECONDS):
+                for pool in pools:
+                    previews[pool.name] = await asyncio.wrap_future(self._thread.submit(self._preview, pool))
+        except TimeoutError:
+            pass
+        return previews
 
 
 class PlanRoutes(RouteGroup):
@@ -72,3 +104,18 @@ def plan_document(results: Sequence[writes.Written], seen: Foresight) -> Documen
     """The outcome of each write with the places of its jobs, the machines that would be bought, and the admission."""
     items = [{**batch.result_document(written), **item} for written, item in zip(results, seen.items, strict=True)]
     return {"kind": "Plan", "apiVersion": "rmctl/v1", "items": items, **seen.bought, "admission": seen.admission}
+
+
+def catalog_summaries(pools: Sequence[Pool], previews: Mapping[str, Catalogs]) -> list[Document]:
+    """The `catalog` that each tier would have in its status."""
+    return [
+        {"pool": pool.name, "tier": tier.name, **status.model_dump(mode="json", by_alias=True, exclude_none=True)}
+        for pool in pools
+        for tier in pool.spec.tiers
+        if (status := catalog_status(tier, previews.get(pool.name, {}))) is not None
+    ]
+
+
+def catalog_warnings(summaries: Sequence[Document]) -> Iterator[str]:
+    for summary in summaries:
+        yield from (f"pool/{summary['pool']}: tier {summary['tier']}: {text}" for text in summary["problems"])

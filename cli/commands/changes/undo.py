@@ -15,7 +15,7 @@ from rmctl.cli.errors import NO_PLACE, UsageProblem
 from rmctl.cli.output.durations import seconds
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out_lines, say
-from rmctl.cli.views.prices import purchase_lines
+from rmctl.cli.views.previews import purchase_lines
 
 
 def undo(

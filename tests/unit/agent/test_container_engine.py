@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from rmctl.agent.containers.images import check_engine, list_sockets
 from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import Progress, explain, is_lasting
-from rmctl.agent.containers.sockets import check_engine, list_sockets
 from rmctl.agent.errors import SettingsRefused
 
 USUAL = ["/var/run/docker.sock", "/run/podman/podman.sock"]

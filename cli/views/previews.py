@@ -1,4 +1,4 @@
-"""The instances that a plan would launch."""
+"""Previews as lines: the instances that a plan would launch, and the nodes that a reservation would book."""
 
 from __future__ import annotations
 
@@ -48,3 +48,24 @@ def _cells(machine: Document) -> tuple[str, ...]:
         f"tier {machine.get('tier')}",
         "price not known" if price is None else f"{format_price(price)} each",
     )
+
+
+def preview_lines(preview: Document) -> Iterator[str]:
+    """The nodes that a reservation would book, or the reason why it must wait."""
+    candidates = preview.get("candidates") or ()
+    if not preview.get("fits"):
+        yield safe(f"waits: {preview.get('reason', '')}")
+    rows = [(f"→ {node.get('node')}", _devices(node), _score(node)) for node in candidates]
+    yield from map(safe, lines(rows))
+    if preview.get("preemptible"):
+        others = preview["preemptible"]
+        names = ", ".join(f"reservation/{name}" for name in others.get("reservations", ()))
+        yield safe(f"would fit from {others.get('startsAt')} by preempting {names}")
+
+
+def _devices(node: Document) -> str:
+    return ", ".join(map(str, node.get("atoms") or ())) or "-"
+
+
+def _score(node: Document) -> str:
+    return f"score {node['score']:g}" if "score" in node else ""
