@@ -97,23 +97,24 @@ class Change(NamedTuple):
 
 
 class Detail(NamedTuple):
-    """`of` is the kind; `document` is the resource as `rmctl get -o json` prints it.
+    """`document` is the resource as `rmctl get -o json` prints it.
 
     `output` are the last lines of a job, `changes` the last generations, the newest first.
     """
 
     name: str
-    of: str
     plural: str
     command: str
     sentence: str
     since: float
     line: Entry
+    closed_reasons: Sequence[str]
     owner: tuple[str, str]
     facts: tuple[Fact, ...]
     output: str
     attempts: tuple[Attempt, ...]
     changes: tuple[Change, ...]
+    owned_title: str
     owned: tuple[Entry, ...]
     more_owned: int
     sections: tuple[Evidence, ...]
@@ -145,17 +146,18 @@ def detail(
     restarts = resource.status.restarts if presenter.runs_instances else None
     return Detail(
         name=presenter.title,
-        of=resource.ref.kind,
         plural=stored_kind(resource.ref.kind).plural,
         command=scoped(presenter.command("why"), resource.project),
         sentence=report.sentence,
         since=ready.last_transition_time if ready is not None and ready.reason == line.reason else 0.0,
         line=line,
+        closed_reasons=presenter.closed_reasons(),
         owner=_owner(tx, resource),
         facts=_facts(resource, report, [Fact(column.title, column.read(resource)) for column in named]),
         output=last_output(tx, resource.uid),
         attempts=list_attempts(tx, resource.uid, line.href),
         changes=_changes(tx, resource),
+        owned_title=presenter.children_title,
         owned=tuple(owned),
         more_owned=len(children) - len(owned),
         sections=tuple(_evidence(section) for section in report.sections if section.id not in REPLACED_SECTIONS),

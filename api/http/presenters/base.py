@@ -79,6 +79,8 @@ class Presenter(Generic[R]):
     """Whether the kind runs processes on a node, and therefore has logs and restarts."""
     charts: ClassVar[tuple[Literal["devices", "trends"], ...]] = ()
     """The charts on its web page."""
+    children_title: ClassVar[str] = "Owns"
+    """The heading of the resources that it owns, on its web page."""
 
     def __init__(self, resource: R, now: float) -> None:
         self.resource = resource
@@ -100,6 +102,10 @@ class Presenter(Generic[R]):
     def predicate(self) -> str:
         """Replaces the Ready message in the sentence, unless it is empty."""
         return ""
+
+    def closed_reasons(self) -> Sequence[str]:
+        """Why it takes no new jobs, for the web page."""
+        return ()
 
     def facts(self) -> Iterable[Fact]:
         """The grid at the top of `describe`."""

@@ -19,6 +19,7 @@ from rmctl.store.db.transaction import Tx
 
 class BundlePresenter(Presenter[Bundle]):
     kind = "bundle"
+    children_title = "Jobs"
 
     def where(self, _tiers: Tiers) -> str:
         return self.resource.spec.pool

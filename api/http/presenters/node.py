@@ -57,6 +57,9 @@ class NodePresenter(Presenter[Node]):
         is_launching = reason in (*LAUNCH_REASONS, "Provisioning") and status.machine is not None
         return is_launching or (reason == "Lost" and status.given_up and self.resource.spec.provider != "agent")
 
+    def closed_reasons(self) -> list[str]:
+        return list(dict.fromkeys(block.reason.lower() for block in self.resource.status.no_schedule))
+
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
         heartbeat = status.last_heartbeat
