@@ -97,12 +97,13 @@ class Change(NamedTuple):
 
 
 class Detail(NamedTuple):
-    """`document` is the resource as `rmctl get -o json` prints it.
+    """`of` is the kind; `document` is the resource as `rmctl get -o json` prints it.
 
     `output` are the last lines of a job, `changes` the last generations, the newest first.
     """
 
     name: str
+    of: str
     plural: str
     command: str
     sentence: str
@@ -146,6 +147,7 @@ def detail(
     restarts = resource.status.restarts if presenter.runs_instances else None
     return Detail(
         name=presenter.title,
+        of=resource.ref.kind,
         plural=stored_kind(resource.ref.kind).plural,
         command=scoped(presenter.command("why"), resource.project),
         sentence=report.sentence,

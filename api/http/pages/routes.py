@@ -50,8 +50,18 @@ from rmctl.store.errors import StoreError
 
 TOKEN_SECONDS = 600.0
 MAX_TOKEN_SECONDS = 7 * 86400.0
-UNPRINTED = ("href", "job_href", "bar", "moved", "drawn", "condition_keys", "alertable")
-"""Links, charts and index internals, which the JSON form of a page leaves out."""
+UNPRINTED = (
+    "href",
+    "job_href",
+    "bar",
+    "moved",
+    "drawn",
+    "condition_keys",
+    "alertable",
+    "closed_reasons",
+    "owned_title",
+)
+"""Links, charts, wording and index internals, which the JSON form of a page leaves out."""
 T = TypeVar("T")
 Read = Callable[[Tx, Lines], T]
 
