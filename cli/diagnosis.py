@@ -103,12 +103,8 @@ def _disk(free: int, size: int) -> Finding:
 
 def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
     late = float(facts.get("oldestDueSeconds") or 0)
-    depth = facts.get("queueDepth")
-    yield Finding(
-        "warn" if late > LATE_SECONDS else "ok",
-        "queue",
-        f"{depth} queued, the oldest overdue by {format_duration(late)}",
-    )
+    message = f"{facts.get('queueDepth')} queued, the oldest overdue by {format_duration(late)}"
+    yield Finding("warn" if late > LATE_SECONDS else "ok", "queue", message)
     unsure = int(facts.get("effectsIndeterminate") or 0)
     if unsure:
         yield Finding("warn", "effects", f"{unsure} with an unknown outcome; see `rmctl effects`")
@@ -148,16 +144,12 @@ def connections(facts: dict[str, Any]) -> Iterator[Finding]:
     disconnected: dict[str, str | None] = facts.get("disconnected") or {}
     for mismatch, problem in MISMATCHES.items():
         if refused := [node for node, reason in disconnected.items() if reason == mismatch]:
-            yield Finding(
-                "FAIL", "nodes", f"{problem}: {abridged(refused, MAX_NAMED_AGENTS)}; see `rmctl why node/{refused[0]}`"
-            )
+            names = abridged(refused, MAX_NAMED_AGENTS)
+            yield Finding("FAIL", "nodes", f"{problem}: {names}; see `rmctl why node/{refused[0]}`")
     if others := [node for node, reason in disconnected.items() if reason not in MISMATCHES]:
         count = f"{len(others)} of {len(facts['agents'])}"
-        yield Finding(
-            "warn",
-            "nodes",
-            f"{count} not connected: {abridged(others, MAX_NAMED_AGENTS)}; check the logs of their agents",
-        )
+        names = abridged(others, MAX_NAMED_AGENTS)
+        yield Finding("warn", "nodes", f"{count} not connected: {names}; check the logs of their agents")
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:

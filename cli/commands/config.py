@@ -19,7 +19,6 @@ from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import World
-from rmctl.resources.durations import format_age
 
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the user, as recorded in the audit log")]
@@ -84,13 +83,7 @@ def users(context: typer.Context) -> int:
         return 0
     world = World(session.now())
     rows = [
-        (
-            one["name"],
-            one["role"],
-            one["shows"],
-            format_age(world.since(one["createdAt"]) or 0),
-            one.get("expiresAt", "-"),
-        )
+        (one["name"], one["role"], one["shows"], world.age(one["createdAt"]), one.get("expiresAt", "-"))
         for one in answer["items"]
     ]
     table: list[tuple[str, ...]] = [("NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"), *rows]

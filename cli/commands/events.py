@@ -20,7 +20,7 @@ from rmctl.cli.output.formats import emit, listed
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, say
 from rmctl.cli.views.wire import World, integer, subject
-from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import shortened
 
 WIDTHS = (4, 7, 20)
@@ -137,8 +137,7 @@ def event_lines(
 
 
 def _cells(event: Event, world: World, *, whose: bool) -> tuple[str, ...]:
-    age = world.since(event.get("lastAt"))
-    left = (format_age(age) if age is not None else "-", str(event.get("severity", "Normal")))
+    left = (world.age(event.get("lastAt")), str(event.get("severity", "Normal")))
     resource = (subject(event),) if whose else ()
     return (
         *left,

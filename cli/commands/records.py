@@ -81,14 +81,13 @@ def effect_cells(effect: dict[str, Any], world: World) -> tuple[str, ...]:
 def _effects(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [("OWNER", "EFFECT", "STATE", "ATTEMPTS", "AGE", "TARGET", "KEY", "ERROR")]
     for effect in found:
-        age = world.since(effect.get("createdAt"))
         rows.append(
             (
                 _owner(effect.get("owner") or effect),
                 str(effect.get("kind") if "owner" in effect else effect.get("effect", effect.get("kind", ""))),
                 str(effect.get("state", "")),
                 str(effect.get("attempts", "")),
-                format_age(age) if age is not None else "-",
+                world.age(effect.get("createdAt")),
                 str(effect.get("target") or "-"),
                 str(effect.get("key", "")),
                 shortened(str(effect.get("error") or "-")),
@@ -99,11 +98,10 @@ def _effects(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, .
 
 def run_cells(run: dict[str, Any], world: World) -> tuple[str, ...]:
     """Workflow, state, age, finished steps, key and wait reason or error, as in `describe`."""
-    since = world.since(run.get("createdAt"))
     steps = run.get("steps") or []
     done = sum(step.get("state") == "done" for step in steps)
     waits = f"waits for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
-    age = format_age(since) if since is not None else "-"
+    age = world.age(run.get("createdAt"))
     return (str(run.get("workflow")), str(run.get("state")), age, f"{done} steps done", str(run.get("key")), waits)
 
 

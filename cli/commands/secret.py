@@ -15,7 +15,6 @@ from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out, out_lines, safe, say, warn
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import World
-from rmctl.resources.durations import format_age
 from rmctl.resources.names import label_problem
 from rmctl.resources.records.messages import abridged
 
@@ -118,13 +117,6 @@ def _decode(data: bytes) -> str:
 
 
 def _cells(one: dict[str, Any], around: World) -> tuple[str, ...]:
-    since = around.since(one.get("setAt"))
     used = abridged(one.get("usedBy") or (), MAX_NAMED_USERS)
     digest = "value missing" if one.get("missing") else str(one.get("digest", ""))
-    return (
-        str(one.get("name")),
-        str(one.get("key")),
-        digest,
-        format_age(since) if since is not None else "-",
-        used or "-",
-    )
+    return (str(one.get("name")), str(one.get("key")), digest, around.age(one.get("setAt")), used or "-")

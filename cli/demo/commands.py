@@ -13,7 +13,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
 from rmctl.cli.errors import FOUND_DIFFERENCES, UsageProblem
-from rmctl.cli.output.formats import emit_json, emit_yaml
+from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, safe, say
 from rmctl.cli.typer_app import command_group
 
@@ -71,7 +71,7 @@ def replay(
     event = decision if decision.isascii() and decision.isdecimal() else _newest(session, decision)
     found = session.client.get(f"{paths.ROOT}/decisions/{event}")
     if form:
-        (emit_json if form == "json" else emit_yaml)(found)
+        emit(found, form)
     elif found.get("equal") is None:
         out(safe(f"decision {event} cannot be repeated: {found.get('reason')}"))
     else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from rmctl.resources import deletion
+from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.names import shown
 from rmctl.resources.records.messages import on_one_line
@@ -21,6 +22,11 @@ class World(NamedTuple):
         """Seconds since an instant in wire form, None if it is not one."""
         at = moment(text)
         return None if at is None else self.now - at
+
+    def age(self, text: object) -> str:
+        """The AGE cell for an instant in wire form; a dash if it is not one."""
+        seconds = self.since(text)
+        return "-" if seconds is None else format_age(seconds)
 
 
 class Ready(NamedTuple):

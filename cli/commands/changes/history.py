@@ -13,7 +13,7 @@ from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import lines
 from rmctl.cli.output.terminal import out_lines, say
 from rmctl.cli.views.wire import World, moment
-from rmctl.resources.durations import format_age, format_duration
+from rmctl.resources.durations import format_duration
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.messages import shortened
 
@@ -50,10 +50,10 @@ def history(
 
 
 def _cells(item: Item, world: World) -> tuple[str, ...]:
-    number, age = item.get("generation"), world.since(item.get("time"))
+    number = item.get("generation")
     return (
         f"{number} (now)" if item.get("present") else str(number),
-        "-" if age is None else format_age(age),
+        world.age(item.get("time")),
         str(item.get("by") or "-"),
         _changed(item),
         _result(item),
