@@ -21,6 +21,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.images import digest_of, short_reference
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import Resource
 from rmctl.store import effects, events, nodes, pauses, queue, resources
 from rmctl.store.cluster import streams
@@ -214,8 +215,7 @@ def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:
     pulled = [reference for reference in references if reference not in facts.inventory.images]
     found = resources.find(tx, Ref("node", node))
     if pulled and found is not None:
-        rest = f" and {len(pulled) - NAMED_IMAGES} more" if len(pulled) > NAMED_IMAGES else ""
-        events.add(tx, found.ref, found.uid, Event("ImagePulled", f"has {', '.join(pulled[:NAMED_IMAGES])}{rest}"))
+        events.add(tx, found.ref, found.uid, Event("ImagePulled", f"has {abridged(pulled, NAMED_IMAGES)}"))
     effects.make_due(tx, node)
     _wake_node(tx, node)
 

@@ -137,9 +137,9 @@ def expired(reason: str = "is too old") -> Problem:
     return Problem(410, "Expired", f"the resource version {reason}; list again")
 
 
-def invalid(errors: Sequence[FieldError], ref: Ref | None = None, *, document: int | None = None) -> Problem:
+def invalid(errors: Sequence[FieldError], ref: Ref | None = None) -> Problem:
     """One problem for all field errors of a document."""
-    causes = [Cause(error.message, error.path, error.reason, error.hint, document, error.code) for error in errors]
+    causes = [Cause(error.message, error.path, error.reason, error.hint, code=error.code) for error in errors]
     text = "; ".join(map(str, errors))
     return Problem(
         422,
