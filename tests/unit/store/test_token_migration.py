@@ -27,6 +27,8 @@ def upgrade_again(store: Store) -> None:
     spec.loader.exec_module(migration)
     with store.engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
         source = MIGRATION.read_text(encoding="utf-8")
+        connection.exec_driver_sql("DROP INDEX ix_queue_lane_available_at")
+        connection.exec_driver_sql("CREATE INDEX ix_queue_lane_available_at ON queue (lane, available_at)")
         for table, column in re.findall(r'op\.add_column\(\s*"(\w+)",\s*sa\.Column\("(\w+)"', source):
             connection.exec_driver_sql(f"ALTER TABLE {table} DROP COLUMN {column}")
         for table in re.findall(r'op\.create_table\(\s*"(\w+)"', source):
