@@ -79,21 +79,20 @@ def effect_cells(effect: dict[str, Any], world: World) -> tuple[str, ...]:
 
 
 def _effects(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
-    rows: list[tuple[str, ...]] = [("OWNER", "EFFECT", "STATE", "ATTEMPTS", "AGE", "TARGET", "KEY", "ERROR")]
-    for effect in found:
-        rows.append(
-            (
-                _owner(effect.get("owner") or effect),
-                str(effect.get("kind") if "owner" in effect else effect.get("effect", effect.get("kind", ""))),
-                str(effect.get("state", "")),
-                str(effect.get("attempts", "")),
-                world.age(effect.get("createdAt")),
-                str(effect.get("target") or "-"),
-                str(effect.get("key", "")),
-                shortened(str(effect.get("error") or "-")),
-            )
+    rows = [
+        (
+            _owner(effect.get("owner") or effect),
+            str(effect.get("kind") if "owner" in effect else effect.get("effect", effect.get("kind", ""))),
+            str(effect.get("state", "")),
+            str(effect.get("attempts", "")),
+            world.age(effect.get("createdAt")),
+            str(effect.get("target") or "-"),
+            str(effect.get("key", "")),
+            shortened(str(effect.get("error") or "-")),
         )
-    return rows
+        for effect in found
+    ]
+    return [("OWNER", "EFFECT", "STATE", "ATTEMPTS", "AGE", "TARGET", "KEY", "ERROR"), *rows]
 
 
 def run_cells(run: dict[str, Any], world: World) -> tuple[str, ...]:
