@@ -19,7 +19,21 @@ TABLE = re.compile(r"<!-- (spec|status|metadata|common status) -->\n.*?<!-- end 
 COMMON = ("observedGeneration", "conditions")
 PAGES = {**{kind.name: kind.name for kind in KINDS}, "pull-request": "pull-request", "common": KINDS[0].name}
 """The kind whose fields each page shows. Any kind has the common ones."""
-SKELETON = "# {name}\n\n## Spec\n\n<!-- spec -->\n<!-- end -->\n\n## Status\n\n<!-- status -->\n<!-- end -->\n"
+SKELETON = """\
+# {name}
+
+## Spec
+
+<!-- spec -->
+<!-- end -->
+
+## Status
+
+<!-- status -->
+<!-- end -->
+
+## Conditions
+"""
 
 
 def page(kind: str, text: str) -> str:

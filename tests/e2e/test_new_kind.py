@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.architecture.tree import ROOT
@@ -76,7 +77,7 @@ class LeaseController:
 PRESENTER = '''"""The presenter of leases."""
 
 from rmctl.api.http.presenters.base import Presenter
-from rmctl.api.http.presenters.report import Fact
+from rmctl.api.http.presenters.report import Fact, Section
 from rmctl.resources.kinds.lease import Lease
 
 
@@ -88,6 +89,9 @@ class LeasePresenter(Presenter[Lease]):
 
     def facts(self):
         yield Fact("Holder", self.resource.spec.holder)
+
+    def details(self, tx):
+        yield Section("terms", "Terms", ("not transferable",))
 '''
 NAME_LINE = '    KindName("lease", "leases", ("ls",), order=80),\n'
 KIND_LINE = '    Kind.of("lease", Lease, LeaseSpec, LeaseStatus),\n'
@@ -165,6 +169,8 @@ def test_it_is_applied_reconciled_and_shown_like_any_other(fleet: Fleet) -> None
     assert fleet.rmctl("get", "leases").out.endswith("  ada for 3600s\n")
     assert fleet.rmctl("describe", "lease", "door").out.startswith("lease/door is held by ada.\n\nHolder  ada\n")
     assert "LeaseTaken" in fleet.rmctl("events", "--for", "lease/door").out
+    with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.folder / "rmctl.sock")), timeout=60) as client:
+        assert "not transferable" in client.get("http://rmctl/ui/lease/door", headers={"Accept": "text/html"}).text
     assert "leases" in fleet.rmctl("api-resources").out
 
 

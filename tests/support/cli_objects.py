@@ -128,7 +128,7 @@ def a_crashing_job(name: str = "weather/primary/encode", **fields: Any) -> Objec
             "node": "node-a",
             "attempt": 6,
             "nextStartAt": ago(-36),
-            "lastExit": {"at": ago(24), "code": 1, "ranSeconds": 2.5, "node": "node-a", "attempt": 6},
+            "lastExit": {"at": ago(24), "code": 1, "ranSeconds": 2.5, "node": "node-a", "attempt": 5},
             "restarts": {"lastHour": 5, "ceiling": 6, "failed": 9, "moved": 1},
             **fields,
         },

@@ -159,7 +159,7 @@ def detail(
         changes=_changes(tx, resource),
         owned=tuple(owned),
         more_owned=len(children) - len(owned),
-        sections=tuple(_evidence(section) for section in report.sections if section.id not in REPLACED_SECTIONS),
+        sections=tuple(_evidence(section) for section in _sections(report)),
         steps=report.steps,
         conditions=_conditions(resource, tx.now),
         rooms=rooms(tx, [resource]),
@@ -172,6 +172,13 @@ def detail(
         trends=_trends(tx, resource.name) if "trends" in presenter.charts else (),
         has_log=presenter.runs_instances,
     )
+
+
+def _sections(report: Report) -> list[Section]:
+    """The sections of `why`, and then those that only `describe` has."""
+    ids = {section.id for section in report.sections}
+    sections = (*report.sections, *(section for section in report.details if section.id not in ids))
+    return [section for section in sections if section.id not in REPLACED_SECTIONS]
 
 
 def _list_pool(lines: Lines, pool: str) -> tuple[Sequence[Row], Sequence[Row]]:

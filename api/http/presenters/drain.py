@@ -72,6 +72,8 @@ class DrainPresenter(Presenter[Drain]):
             return ("rmctl get nodes",)
         if node is not None and node.status.terminate is not None:
             return (f"rmctl why {node.ref}",)
+        if status.cancelled and node is not None and not node.spec.cordoned:
+            return (f"rmctl describe {node.ref}",)
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             first = f"rmctl drain {name} --force --reason TEXT" if status.force_helps else "rmctl secret set NAME KEY"
             return (first, f"rmctl uncordon {name}")

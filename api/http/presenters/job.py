@@ -203,8 +203,10 @@ def _instance_facts(job: Job) -> Iterator[Fact]:
             unpinned = f"not pinned: {status.unpinned_reason}" if status.unpinned_reason else "no pinning reported"
             yield Fact("CPUs", f"pinned to {status.cpus}" if status.cpus else unpinned, wide=True)
     elif status.next_start_at and status.attempt:
-        yield Fact("Instance", f"none; the last was attempt {status.attempt}")
-        yield Fact("Starts", f"{utc_time(status.next_start_at)}, attempt {status.attempt + 1}")
+        last = (status.last_exit and status.last_exit.attempt) or status.attempt
+        upcoming = status.attempt + (last == status.attempt)  # a restart has counted its attempt in advance
+        yield Fact("Instance", f"none; the last was attempt {last}")
+        yield Fact("Starts", f"{utc_time(status.next_start_at)}, attempt {upcoming}")
     if status.move is not None and status.migration:
         migration, target = Ref("migration", status.migration, job.project), status.move.target_node
         yield Fact("Moves", f"{status.move.strategy}, phase {status.move.phase}", migration)
