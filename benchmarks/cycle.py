@@ -38,7 +38,6 @@ class OneEffect:
     """A controller that needs one effect, and is ready once it is applied."""
 
     kind = "pool"
-    places = False
 
     def observe(self, resource: Any, reader: Any) -> bool:
         return any(effect.state == "applied" for effect in reader.effects(resource.uid))

@@ -152,7 +152,7 @@ class Timed:
     """A controller that adds up the processor time of its decisions."""
 
     def __init__(self, controller: Any) -> None:
-        self.kind, self.places, self.observe = controller.kind, controller.places, controller.observe
+        self.kind, self.observe = controller.kind, controller.observe
         self._decide = controller.decide
         self.seconds = 0.0
 

@@ -156,5 +156,5 @@ class FleetReader(Reader):
         return self._fleet.scheduling
 
     def fleet(self) -> FleetView:
-        """The shared view. Only controllers with `places = True` may read it."""
+        """The shared view, which `Facts.seen` identifies for a replay."""
         return self._fleet.view

@@ -80,7 +80,6 @@ class InterruptionController:
     """Follows a notice until the machine has gone, or has outlived the notice."""
 
     kind = "interruption"
-    places = False
     watches = (Watches(Node, interruptions.of_node, on=("removal",)),)
     hooks = Hooks(spec=interruptions.sync_block, removal=interruptions.remove_block)
 

@@ -46,7 +46,6 @@ class MigrationController:
     """Copies the state of the move from the row of the job, which alone decides on it."""
 
     kind = "migration"
-    places = False
     watches = (Watches(Job, _migrations_of, on=("removal",)),)
 
     def observe(self, resource: Migration, reader: FleetReader) -> MigrationView:

@@ -63,7 +63,6 @@ class ServiceView:
 
 class NodeServiceController:
     kind = "node-service"
-    places = False
     watches = (
         Owns(Job, when=summary_changed, debounce_seconds=lambda service: 0.2 + service.status.desired / 1000),
         Watches(Node, on=("removal",)),

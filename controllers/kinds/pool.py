@@ -85,7 +85,6 @@ class PoolView:
 
 class PoolController:
     kind = "pool"
-    places = False
     hooks = Hooks[Pool](
         spec=lambda tx, pool: forget_sold_out(tx, pool.name),  # the provider may accept the new spec
         removal=lambda tx, pool: drop_catalogs(tx, pool.name),

@@ -19,7 +19,6 @@ from rmctl.resources.registry import resolve
 
 class ScheduleController:
     kind = "schedule"
-    places = False
 
     def observe(self, resource: Schedule, reader: FleetReader) -> tuple[Ref, ...]:
         """The resources in `spec.wakes` that exist."""

@@ -25,7 +25,6 @@ Users = Sequence[Bundle | NodeService]
 
 class TemplateController:
     kind = "template"
-    places = False
 
     def observe(self, resource: Template, reader: FleetReader) -> Users:
         """No users once the generation has been ready: their later rollouts are not about this template."""

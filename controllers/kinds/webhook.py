@@ -10,7 +10,6 @@ from rmctl.resources.kinds.webhook import Webhook
 
 class WebhookController:
     kind = "webhook"
-    places = False
 
     def observe(self, resource: Webhook, reader: FleetReader) -> None:  # noqa: ARG002  the webhook is enough
         return None

@@ -15,10 +15,9 @@ V = TypeVar("V")
 
 
 class Controller(Protocol[R, V]):
-    """The policy of one kind. With `places` it gets `Facts.seen`, from which its decisions can be replayed."""
+    """The policy of one kind."""
 
     kind: str
-    places: bool
 
     def observe(self, resource: R, reader: Any) -> V:
         """`reader` is the domain's: annotate it as `Reader`, or as the subclass that the controller needs."""

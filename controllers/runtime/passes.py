@@ -231,9 +231,8 @@ class Passes:
         view = controller.observe(resource, reader)
         released = pausing.released(tx, resource)
         seed = self._environment.random().getrandbits(32)
-        seen = self._domain.seen() if controller.places else {}
         clock_set_at = None if self.epoch.change is None else self.epoch.change.at
-        facts = Facts(tx.now, seed, dict(excluded), conflicts, seen, clock_set_at)
+        facts = Facts(tx.now, seed, dict(excluded), conflicts, self._domain.seen(), clock_set_at)
         decision = controller.decide(resource, view, facts)
         return resource, replace(decision, wake=(*decision.wake, *released)) if released else decision
 

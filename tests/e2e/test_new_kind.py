@@ -55,7 +55,6 @@ from rmctl.resources.kinds.node import Node
 
 class LeaseController:
     kind = "lease"
-    places = False
     watches = (Watches(Node),)
 
     def observe(self, resource: Lease, reader: FleetReader) -> int:

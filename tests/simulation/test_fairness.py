@@ -48,7 +48,6 @@ class Counted:
 
     scheduler: Scheduler
     kind = "pool"
-    places = False
     seconds: float = PASS_SECONDS
     scripts: dict[str, Callable[[], Decision]] = field(default_factory=dict)
     ran: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))

@@ -38,7 +38,6 @@ class Stops:
     """Stands for the passes of jobs: the pool's pass releases the claims of jobs that have stopped."""
 
     kind = "pool"
-    places = False
 
     def __init__(self) -> None:
         self.stopped: tuple[str, ...] = ()

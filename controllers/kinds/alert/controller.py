@@ -53,7 +53,6 @@ class AlertView:
 
 class AlertController:
     kind = "alert"
-    places = False
 
     def observe(self, resource: Alert, reader: FleetReader) -> AlertView:
         spec = resource.spec

@@ -31,7 +31,6 @@ from rmctl.store.specs.generations import record_images
 
 class BundleController:
     kind = "bundle"
-    places = False
     watches = BUNDLE_WATCHES
     hooks = Hooks(status=record_images)
 

@@ -33,7 +33,6 @@ class DrainController:
     """
 
     kind = "drain"
-    places = True
     hooks = Hooks(spec=drains.sync_block)
 
     def observe(self, resource: Drain, reader: FleetReader) -> DrainView:

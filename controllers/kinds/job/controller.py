@@ -42,7 +42,6 @@ class JobController:
     """
 
     kind = "job"
-    places = True
     watches = JOB_WATCHES
     hooks = JOB_HOOKS
 

@@ -45,7 +45,6 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 
 class NodeController:
     kind = "node"
-    places = False
     watches = NODE_WATCHES
     hooks = NODE_HOOKS
 

@@ -66,7 +66,6 @@ class ReservationView:
 
 class ReservationController:
     kind = "reservation"
-    places = True
     watches = RESERVATION_WATCHES
     hooks = RESERVATION_HOOKS
 

@@ -54,10 +54,10 @@ class SparePoolView:
 
 
 class SparePoolController:
-    kind = "spare-pool"
-    places = True
-    watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
     """Its orders show in the fleet view before they are committed, as those of jobs do."""
+
+    kind = "spare-pool"
+    watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
 
     def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:
         name = resource.spec.pool

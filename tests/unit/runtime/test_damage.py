@@ -36,7 +36,6 @@ BAD, GOOD = Ref("pool", "bad"), Ref("pool", "good")
 
 class FailsForOne:
     kind = "pool"
-    places = False
 
     def observe(self, resource, reader):
         return None

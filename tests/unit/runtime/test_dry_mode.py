@@ -25,7 +25,6 @@ class Starting:
     """Wants one effect for every pool."""
 
     kind = "pool"
-    places = False
 
     def observe(self, resource: Any, reader: Any) -> None:
         return None

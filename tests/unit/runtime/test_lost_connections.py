@@ -28,7 +28,6 @@ from tests.support.fake_environment import Clocked
 
 class Controller:
     kind = "pool"
-    places = False
 
     def observe(self, resource, reader) -> None:
         reader.effects(resource.uid)

@@ -45,7 +45,6 @@ class Scripted:
     """A controller whose decision the test writes."""
 
     kind = "pool"
-    places = False
 
     def __init__(self) -> None:
         self.decision: Callable[[Pool, Facts], Decision] = lambda _r, _f: Decision(READY)

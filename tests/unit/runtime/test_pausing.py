@@ -35,8 +35,6 @@ ENTRY = {"bundle": "ch-1", "role": "primary", "index": 0, "jobName": "encode", "
 class Content:
     """A controller that finds everything well, and counts how often it was asked."""
 
-    places = False
-
     def __init__(self, kind: str) -> None:
         self.kind = kind
         self.asked = 0
