@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import NamedTuple
@@ -13,8 +14,9 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, Request, driver_label, label_text
 from rmctl.placement.services import Service, claims_to_come
-from rmctl.placement.type_refusals import summarize, wants_gpus
 from rmctl.placement.wording import port_in_use, shortage
+
+MAX_NAMED_TYPES = 4
 
 
 class NewMachine(NamedTuple):
@@ -52,7 +54,7 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
         problems.append("none of its zones has the jobs that this one must join")
     misfits = [misfit(request, shape, tier.name, context.services) for shape in tier.shapes]
     if all(misfits):
-        problems += summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance type"]
+        problems += _summarize(request, tier.shapes, list(filter(None, misfits))) or ["it has no instance type"]
     if problems:
         return "; ".join(problems)
     fitting = (shape for shape, problem in zip(tier.shapes, misfits, strict=True) if problem is None)
@@ -81,7 +83,7 @@ def misfit(request: Request, shape: Shape, tier: str, services: tuple[Service, .
 
     An empty machine has only node services.
     """
-    if shape.gpu_only and not wants_gpus(request):
+    if shape.gpu_only and not _wants_gpus(request):
         return f"{shape.instance_type} is launched only for jobs with GPUs"
     labels = {key: (value, "system") for key, value in shape.labels.items()}
     empty = NodeView(name="", pool=request.pool, tier=tier, labels=labels, capacity=shape.capacity, board=shape.board)
@@ -109,3 +111,32 @@ def _allowed_zones(request: Request, context: PlanContext, zones: tuple[str, ...
         return zones
     shared = frozenset.intersection(*(peer_zones for _, peer_zones in context.zones))
     return (tuple(zone for zone in zones if zone in shared) if zones else tuple(sorted(shared))) or None
+
+
+def _wants_gpus(request: Request) -> bool:
+    return any(ask.kind == "gpu" for ask in (*request.devices, *request.group_devices))
+
+
+def _summarize(request: Request, shapes: Sequence[Shape], reasons: Sequence[str]) -> list[str]:
+    """Why none of a tier's instance types can be launched, in a few clauses however many types there are.
+
+    `reasons` has the refusal of each shape. Of many, name the first type that would fit, or else the closest.
+    """
+    if len(shapes) <= MAX_NAMED_TYPES:
+        return list(reasons)
+    refusals = list(zip(shapes, reasons, strict=True))
+    closed = [reason for shape, reason in refusals if reason == shape.closed]
+    if len(closed) > 1:
+        return [f"all {len(closed)} instance types that fit are unavailable, and for the first, {closed[0]}"]
+    if closed:
+        return closed
+    _, reason = max(refusals, key=lambda refusal: _closeness(request, refusal[0]))
+    return [f"none of its {len(shapes)} instance types fits, and of the closest, {reason}"]
+
+
+def _closeness(request: Request, shape: Shape) -> tuple[object, ...]:
+    """A type with devices if any are wanted; then the first that is large enough, or else the largest."""
+    devices = 0 if shape.board is None or request.want is None else len(shape.board.ids)
+    is_large_enough = shape.capacity.covers(request.asked)
+    is_eligible = not shape.gpu_only or _wants_gpus(request)
+    return (is_eligible, devices, is_large_enough, () if is_large_enough else tuple(shape.capacity))

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from rmctl.resources.kinds.boot_rules import boot_findings
-from rmctl.resources.kinds.catalog_rules import catalog_findings
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.launch_rules import launch_findings, size_key
 from rmctl.resources.kinds.pool import Machine, Tier
 from rmctl.resources.labels import SYSTEM, pair_problem
 from rmctl.resources.model import Finding, quoted
 from rmctl.resources.names import capability_problem, label_problem
+from rmctl.resources.type_patterns import is_pattern, matches
 
+STOCK_IMAGES = {"aws": ("debian-12", "debian-13", "ubuntu-24.04"), "oci": ("ubuntu-24.04",)}
 AWS_TAG_PREFIX = "aws:"
 
 
@@ -25,7 +26,7 @@ def tier_findings(tier: Tier) -> Iterator[Finding]:
     yield from _words("zones", tier.zones)
     yield from boot_findings(tier)
     yield from _words("instanceTypes", tier.instance_types)
-    yield from catalog_findings(tier)
+    yield from _catalog(tier)
     yield from _types(tier)
     yield from launch_findings(tier)
     if tier.machine is not None:
@@ -48,6 +49,38 @@ def _repeated(field: str, values: Sequence[str]) -> Iterator[Finding]:
     for index, value in enumerate(values):
         if value in values[:index]:
             yield Finding(f"{field}[{index}]", value, f"{quoted(value)} is named twice")
+
+
+def _catalog(tier: Tier) -> Iterator[Finding]:
+    """The fields that are looked up at the provider: type patterns, their prices, and stock images."""
+    if tier.scale_out == "fixed":
+        for field, value in (("instanceTypes", tier.instance_types), ("prices", tier.prices), ("choose", tier.choose)):
+            if value:
+                yield Finding(field, str(value), "only for elastic tiers: a fixed tier launches nothing")
+        return
+    declared = {shape.instance_type for shape in tier.candidate_instance_types}
+    for name in tier.prices:
+        if name not in declared and not matches(name, tier.instance_types):
+            message = f"{quoted(name)} is neither selected by instanceTypes nor in candidateInstanceTypes"
+            yield Finding("prices", name, message)
+        elif is_pattern(name):
+            yield Finding("prices", name, f"expected the name of an instance type, got the pattern {quoted(name)}")
+    if tier.kind == "oci" and tier.instance_types and not tier.prices:
+        message = "required with instanceTypes on oci, which reports no prices: a type without one is never launched"
+        yield Finding("prices", None, message, missing=True)
+    if tier.machine is not None and tier.machine.stock_image is not None:
+        yield from _stock_image(tier.kind, tier.machine, tier.machine.stock_image)
+
+
+def _stock_image(kind: str, machine: Machine, name: str) -> Iterator[Finding]:
+    field, known = "machine.stockImage", STOCK_IMAGES.get(kind, ())
+    if known and name not in known:
+        yield Finding(field, name, f"{quoted(name)} is not a stock image of {kind}: {', '.join(known)}")
+    elif machine.image is not None:
+        yield Finding(field, name, f"{quoted(name)} cannot be combined with machine.image; remove one of them")
+    elif machine.install is None:
+        message = f"required with stockImage: {quoted(name)} does not contain rmctl"
+        yield Finding("machine.install", None, message, missing=True)
 
 
 def _types(tier: Tier) -> Iterator[Finding]:

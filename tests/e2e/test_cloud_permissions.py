@@ -11,8 +11,8 @@ from rmctl.controllers.providers.machines.aws_catalog import STOCK_PARAMETERS, A
 from rmctl.controllers.providers.machines.catalog_lookup import look_up
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.oci_catalog import STOCK_SYSTEMS
-from rmctl.resources.kinds.catalog_rules import STOCK_IMAGES
 from rmctl.resources.kinds.pool import LaunchTemplate, Machine, RootVolume
+from rmctl.resources.kinds.tier_rules import STOCK_IMAGES
 from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
 from tests.support.catalog_sites import REGION, CatalogEc2
 from tests.support.cloud_sites import Reservation

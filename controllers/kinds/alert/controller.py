@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of
-from rmctl.controllers.kinds.alert.incidents import incident_events, limit_to_incidents
 from rmctl.controllers.kinds.alert.messages import message_of, name_of
 from rmctl.controllers.kinds.alert.news import (
     MAX_REPORTED,
+    News,
     after_message,
     covered_by,
     fold_into_groups,
@@ -22,6 +22,7 @@ from rmctl.controllers.kinds.alert.news import (
 from rmctl.controllers.message_requests import send
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, WatchedProblem
@@ -33,6 +34,8 @@ from rmctl.resources.selectors import parse
 POLL_SECONDS = 10.0
 MESSAGE_INTERVAL_SECONDS = 60.0
 """The minimum between two messages to one destination."""
+MAX_UPDATES = 10
+"""Existing incidents per message. Each takes a call, and all calls of a message share one deadline."""
 MAX_LISTED = 20
 
 
@@ -138,12 +141,49 @@ def _next_message(
     pages = destination.format == "pagerduty"
     news = news_for(delivery, alert.spec, due, now)
     if pages:
-        delivery, news = limit_to_incidents(delivery, news)
+        delivery, news = _limit_to_incidents(delivery, news)
     if not (any(news) or changed):
         return delivery, None
     delivery = after_message(delivery, news, number, alert.generation, now)
-    message = {"events": incident_events(alert, delivery, news)} if pages else message_of(alert.name, *news)
+    message = {"events": _incident_events(alert, delivery, news)} if pages else message_of(alert.name, *news)
     return delivery, send(number, destination, alert.project, message)
+
+
+def _limit_to_incidents(delivery: Delivery, news: News) -> tuple[Delivery, News]:
+    """Forget the ended problems of incidents that stay open, and postpone updates beyond MAX_UPDATES.
+
+    For a paging service, problems that were first reported together share an incident until the last has ended.
+    """
+    ended = set(map(key, news.ended))
+    still_open = {one.message for one in delivery.reported if key(one) not in ended}
+    reported = tuple(one for one in delivery.reported if key(one) not in ended or one.message not in still_open)
+    incidents = {key(one): one.message for one in reported}
+    mentioned = (key(one) for problems in news for one in problems)
+    updated = list(dict.fromkeys(incidents[one] for one in mentioned if one in incidents))[:MAX_UPDATES]
+    return delivery.model_copy(update={"reported": reported}), News(
+        [one for one in news.fresh if key(one) not in incidents or incidents[key(one)] in updated],
+        [one for one in news.lasting if incidents[key(one)] in updated],
+        [one for one in news.ended if incidents.get(key(one)) in updated],
+    )
+
+
+def _incident_events(alert: Alert, delivery: Delivery, news: News) -> list[Document]:
+    """The triggers and resolves of the delivery's latest message.
+
+    A test message resolves an incident that does not exist, so that editing an alert pages nobody.
+    """
+    incidents = {key(one): one.message for one in delivery.reported}
+    problems = (*news.fresh, *news.lasting)
+    events = []
+    for number in sorted({incidents[key(one)] for one in problems}):
+        message = message_of(alert.name, [one for one in problems if incidents[key(one)] == number], (), ())
+        events.append({"action": "trigger", "key": _dedup_key(alert, number), **message})
+    resolved = sorted({one.message for one in news.ended}) if any(news) else [delivery.message]
+    return events + [{"action": "resolve", "key": _dedup_key(alert, number)} for number in resolved]
+
+
+def _dedup_key(alert: Alert, number: int) -> str:
+    return f"rmctl/{alert.uid}/{number}"
 
 
 def _unwanted(view: AlertView, deliveries: Sequence[Delivery]) -> tuple[str, ...]:

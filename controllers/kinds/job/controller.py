@@ -26,12 +26,27 @@ from rmctl.controllers.kinds.job import (
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import ENDED, NodeLost, NotStarted
 from rmctl.controllers.kinds.job.view import JobView, observe
-from rmctl.controllers.kinds.job.watches import JOB_HOOKS, JOB_WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.migration import Migration
+from rmctl.resources.names import Ref, job_key
 from rmctl.resources.values import changed
+from rmctl.store import nodes
+from rmctl.store.capacity import move_slots
+from rmctl.store.db.transaction import Tx
 
 Step = Callable[[DecisionBuilder], DecisionBuilder]
+
+
+def _migrated_job(_tx: Tx, migration: Migration) -> list[Ref]:
+    key = job_key(migration.spec.job)
+    return [] if key is None else [Ref("job", key.wire, migration.project)]
+
+
+def _drop_rows(tx: Tx, job: Job) -> None:
+    nodes.drop_instances(tx, job.uid)
+    move_slots.free(tx, job.uid)
 
 
 class JobController:
@@ -42,8 +57,8 @@ class JobController:
     """
 
     kind = "job"
-    watches = JOB_WATCHES
-    hooks = JOB_HOOKS
+    watches = (Watches(Migration, _migrated_job, on=("spec",)),)
+    hooks = Hooks(removal=_drop_rows)
 
     def observe(self, resource: Job, reader: FleetReader) -> JobView:
         return observe(resource, reader)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
 
 from rmctl.controllers import kept_volumes
 from rmctl.controllers.fleet.changes import Avoid, Vacant
@@ -18,12 +19,14 @@ from rmctl.controllers.kinds.node import (
     schedulable,
     termination,
 )
-from rmctl.controllers.kinds.node.decision import DecisionBuilder
+from rmctl.controllers.kinds.node.launch import Launch
+from rmctl.controllers.kinds.node.lifecycle import Liveness
 from rmctl.controllers.kinds.node.view import NodeView, observe
 from rmctl.controllers.kinds.node.watches import NODE_HOOKS, NODE_WATCHES
 from rmctl.controllers.machine_effects import LAUNCH_KEY, ZONE_ANNOTATION
 from rmctl.controllers.machine_requests import ENDED_ANNOTATION
 from rmctl.controllers.messages import counted
+from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.service_jobs import is_there, selects
 from rmctl.resources.conditions import Condition, condition, find
@@ -39,6 +42,34 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SoldOut
 from rmctl.resources.values import changed
+
+CONDITIONS = ("Ready", "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained")
+"""In the order in which the status lists them."""
+EMPTY, UNKNOWN = NodeStatus(), Liveness("prospective")
+
+
+@dataclass(frozen=True, kw_only=True)
+class DecisionBuilder(Builder[NodeStatus]):
+    """Everything that one reconcile has concluded so far about a node."""
+
+    node: Node
+    view: NodeView
+    status: NodeStatus = EMPTY
+    """Starts empty. The previous status is `node.status`."""
+    life: Liveness = UNKNOWN
+    launch: Launch | None = None
+    """Set until the agent of a launched instance connects."""
+    conditions: tuple[Condition, ...] = ()
+
+    def reporting(self, *conditions: Condition | None) -> DecisionBuilder:
+        return changed(self, conditions=(*self.conditions, *filter(None, conditions)))
+
+    def decision(self) -> Decision:
+        """Validating the status rounds its instants to the precision with which they are stored."""
+        conditions = sorted(self.conditions, key=lambda condition: CONDITIONS.index(condition.type))
+        fields = vars(self.status) | {"observed_generation": self.node.generation, "conditions": conditions}
+        return changed(super().decision(), status=NodeStatus.model_validate(fields))
+
 
 Step = Callable[[DecisionBuilder], DecisionBuilder]
 
@@ -77,7 +108,7 @@ def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
     """Set the phase."""
     node, view, now = builder.node, builder.view, builder.now
     if builder.launch is not None:
-        life = lifecycle.Liveness(builder.launch.phase, next_check=builder.launch.next_check)
+        life = Liveness(builder.launch.phase, next_check=builder.launch.next_check)
     else:
         started = view.server_started_at
         life = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
@@ -287,7 +318,7 @@ def _zone(node: Node, facts: NodeFacts | None) -> str | None:
     return node.spec.zone or node.annotations.get(ZONE_ANNOTATION) or (facts and facts.inventory.zone) or None
 
 
-def _phase_events(node: Node, life: lifecycle.Liveness) -> tuple[Event, ...]:
+def _phase_events(node: Node, life: Liveness) -> tuple[Event, ...]:
     if life.phase == node.status.phase:
         return ()
     match life.phase:

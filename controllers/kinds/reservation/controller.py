@@ -18,15 +18,16 @@ from rmctl.controllers.kinds.reservation.placers import (
     rebook_in_place,
 )
 from rmctl.controllers.kinds.reservation.preempting import NOTHING_OCCUPIED, Occupied, Preemptible, Room, named
-from rmctl.controllers.kinds.reservation.watches import RESERVATION_HOOKS, RESERVATION_WATCHES
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
+from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.placement import FleetView
 from rmctl.placement.explain.explanation import after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import (
     RESERVATION_FINALIZER,
@@ -38,6 +39,8 @@ from rmctl.resources.kinds.reservation import (
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
 
 ENDED = "has ended"
 RETRY_SECONDS = 30.0
@@ -64,10 +67,21 @@ class ReservationView:
     """The jobs for which the capacity is reserved, and those inside."""
 
 
+def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
+    """They move before the drain's migrations look for targets."""
+    claims = ledger.list_allocations(tx, node=drain.spec.node)
+    return [claim.owner for claim in claims if claim.owner.kind == "reservation"]
+
+
+def _release_allocations(tx: Tx, reservation: Reservation) -> None:
+    for allocation in ledger.list_allocations(tx, uid=reservation.uid):
+        ledger.release(tx, allocation.id)
+
+
 class ReservationController:
     kind = "reservation"
-    watches = RESERVATION_WATCHES
-    hooks = RESERVATION_HOOKS
+    watches = (Watches(Drain, _on_drained_node, on=("spec",)),)
+    hooks = Hooks(removal=_release_allocations)
 
     def observe(self, resource: Reservation, reader: FleetReader) -> ReservationView:
         allocations = tuple(reader.allocations(uid=resource.uid))
