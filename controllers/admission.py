@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol
 
-from rmctl.controllers import job_warnings
 from rmctl.controllers.expansion import Expected, expand, template_names
+from rmctl.controllers.messages import counted
 from rmctl.controllers.placement_requests import asks_of
 from rmctl.controllers.service_jobs import expand_service, in_service, template_name
 from rmctl.placement.devices.matching import MOST_ASKS
@@ -19,7 +19,7 @@ from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.interruption import InterruptionSpec
-from rmctl.resources.kinds.job_entry import SecretKey, member_name
+from rmctl.resources.kinds.job_entry import PartialRequirements, SecretKey, Work, member_name
 from rmctl.resources.kinds.job_references import PREFIX, JobReference, job_references
 from rmctl.resources.kinds.launch_rules import launch_warnings
 from rmctl.resources.kinds.node import NodeSpec, SpareSpec
@@ -31,6 +31,7 @@ from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.kinds.webhook import WebhookSpec
 from rmctl.resources.names import ROLES, Ref
 from rmctl.resources.records.condition_names import CONDITION_NAMES
+from rmctl.resources.records.gpu_variables import GPU_VARIABLES
 from rmctl.resources.resource import Spec
 from rmctl.resources.substitution import PARAMETER, RUN_TIME, reference_names
 from rmctl.resources.type_patterns import is_pattern, matches
@@ -88,17 +89,31 @@ class Lookups(Protocol):
 
 def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
     """The warnings about a spec that already has the right shape. Raises Invalid with every problem."""
-    rule = CHECKS.get(ref.kind)
+    problems: list[FieldError] = []
     warnings: list[str] = []
-    if isinstance(spec, BundleSpec):
-        problems, warnings = _bundle(ref, spec, lookups)
-    elif isinstance(spec, AlertSpec):
-        problems, warnings = _alert(ref, spec, lookups)
-    elif isinstance(spec, PoolSpec):
-        problems, warnings = _pool_itself(ref, spec, lookups), _tiers_without_machine(spec)
-        warnings += launch_warnings(spec)
-    else:
-        problems, warnings = rule(ref, spec, lookups) if rule else [], job_warnings.of_spec(spec)
+    match spec:
+        case AlertSpec():
+            problems, warnings = _alert(ref, spec, lookups)
+        case BundleSpec():
+            problems, warnings = _bundle(ref, spec, lookups)
+        case DrainSpec() | InterruptionSpec():
+            problems = _named_like_node(ref, spec, lookups)
+        case NodeSpec():
+            problems = _node(ref, spec, lookups)
+        case NodeServiceSpec():
+            problems = _node_service(ref, spec, lookups)
+            warnings = list(_job_warnings("spec.job", spec.job, spec.job.requirements))
+        case PoolSpec():
+            problems = _patience(ref, spec, lookups) + _criteria(spec, lookups.criteria())
+            warnings = [*_tiers_without_machine(spec), *launch_warnings(spec)]
+        case ReservationSpec():
+            problems = _pool("spec.pool", spec.pool, lookups)
+        case SparePoolSpec():
+            problems = _spare_pool(ref, spec, lookups)
+        case TemplateSpec():
+            warnings = list(_job_warnings("spec", spec, spec.requirements))
+        case WebhookSpec():
+            problems = _secret(ref, "spec.secret", spec.secret, lookups)
     if problems:
         raise Invalid(problems)
     return warnings
@@ -121,7 +136,34 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
         problems += _parameters(ref, jobs, lookups) + _schedules(ref, jobs, lookups) + _addresses(spec, jobs)
     except Invalid as invalid:
         return [*problems, *invalid.errors], []
-    return problems, _awaited_jobs(ref, jobs, lookups) + job_warnings.of_bundle(jobs)
+    return problems, _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs)
+
+
+def _bundle_warnings(jobs: Iterable[Expected]) -> list[str]:
+    """One warning per entry and field. The jobs include what their templates supply."""
+    warnings = (
+        text for job in jobs for text in _job_warnings(f"spec.jobs[{job.entry}]", job.spec, job.spec.requirements)
+    )
+    return list(dict.fromkeys(warnings))
+
+
+def _job_warnings(path: str, work: Work, requirements: PartialRequirements | None) -> Iterator[str]:
+    """Settings that are valid, but do not have the effect that they suggest."""
+    for field, variables in (("env", work.env), ("secretEnv", work.secret_env)):
+        for name in GPU_VARIABLES:
+            if name in variables:
+                yield (
+                    f"{path}.{field}.{name}: ignored on nodes with GPUs, where rmctl sets it to the job's own; "
+                    "request GPUs in requirements.devices"
+                )
+    if requirements is None:
+        return
+    cores, capacity = requirements.required_cores, requirements.required_capacity
+    if cores and capacity and capacity > cores:
+        yield (
+            f"{path}.requirements.requiredCores: the job is pinned to {counted(cores, 'core')}, "
+            f"so it cannot use the {capacity:g} vCPU of requiredCapacity; raise requiredCores, or remove it"
+        )
 
 
 def _name_of_service(ref: Ref, lookups: Lookups) -> list[FieldError]:
@@ -132,9 +174,8 @@ def _name_of_service(ref: Ref, lookups: Lookups) -> list[FieldError]:
     return [FieldError("metadata.name", f"{service} has this name, and its jobs are in project {PROJECT} too")]
 
 
-def _node_service(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
+def _node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> list[FieldError]:
     """The same rules as for a bundle with its job."""
-    assert isinstance(spec, NodeServiceSpec)
     if not lookups.experiment(NODE_SERVICES):
         return [FieldError("kind", NOT_ENABLED, ENABLE, code="experimentalNotEnabled")]
     twin = Ref("bundle", ref.name, PROJECT)
@@ -307,10 +348,6 @@ def _limits(pool: str, lookups: Lookups) -> Disconnect:
     return Disconnect.model_validate((lookups.pool(pool) or {}).get("disconnect", {}))
 
 
-def _pool_itself(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
-    return _patience(ref, spec, lookups) + _criteria(spec, lookups.criteria())
-
-
 def _tiers_without_machine(spec: PoolSpec) -> list[str]:
     return [
         f'spec.tiers[{index}].machine: not set, so tier "{tier.name}" launches no instances; set machine.image'
@@ -362,8 +399,7 @@ def _unknown(path: str, kind: str, name: str, names: Iterable[str]) -> FieldErro
     return FieldError(path, f'no {kind} "{name}"{guess}', "" if near else f"{kind}s: {', '.join(known) or 'none yet'}")
 
 
-def _node(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
-    assert isinstance(spec, NodeSpec)
+def _node(ref: Ref, spec: NodeSpec, lookups: Lookups) -> list[FieldError]:
     problems = _spare_templates(ref, spec, lookups)
     pool = lookups.pool(spec.pool)
     if pool is None:
@@ -397,14 +433,8 @@ def _templates(path: str, spares: SpareSpec | SparePoolSpec, lookups: Lookups) -
     ]
 
 
-def _reservation(_ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
-    assert isinstance(spec, ReservationSpec)
-    return _pool("spec.pool", spec.pool, lookups)
-
-
-def _spare_pool(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
+def _spare_pool(ref: Ref, spec: SparePoolSpec, lookups: Lookups) -> list[FieldError]:
     """The name makes sure that a pool has one spare pool at most."""
-    assert isinstance(spec, SparePoolSpec)
     problems = _pool("spec.pool", spec.pool, lookups)
     if spec.pool != ref.name:
         problems.append(FieldError("spec.pool", f'must be "{ref.name}", the name of the spare-pool'))
@@ -432,11 +462,6 @@ def _spare_shape(spec: SparePoolSpec, pool: PoolSpec) -> list[FieldError]:
     return problems
 
 
-def _webhook(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
-    assert isinstance(spec, WebhookSpec)
-    return _secret(ref, "spec.secret", spec.secret, lookups)
-
-
 def _alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
     """Definitions can have conditions and reasons of their own, so unknown ones are only warned of."""
     problems = [
@@ -461,22 +486,10 @@ def _secret(ref: Ref, path: str, where: SecretKey, lookups: Lookups) -> list[Fie
     return [FieldError(path, problem, f"rmctl secret set {where.secret} {where.key}")]
 
 
-def _named_like_node(ref: Ref, spec: Spec, lookups: Lookups) -> list[FieldError]:
+def _named_like_node(ref: Ref, spec: DrainSpec | InterruptionSpec, lookups: Lookups) -> list[FieldError]:
     """The name makes sure that a node has one drain and one interruption at most."""
-    assert isinstance(spec, DrainSpec | InterruptionSpec)
     if spec.node != ref.name:
         return [FieldError("spec.node", f'must be "{ref.name}", the name of the {ref.kind}')]
     if lookups.stored(ref) is None and lookups.stored(Ref("node", spec.node)) is None:
         return [FieldError("spec.node", f'no node "{spec.node}"', "rmctl get nodes")]
     return []
-
-
-CHECKS: Mapping[str, Callable[[Ref, Spec, Lookups], list[FieldError]]] = {
-    "drain": _named_like_node,
-    "interruption": _named_like_node,
-    "node": _node,
-    "node-service": _node_service,
-    "reservation": _reservation,
-    "spare-pool": _spare_pool,
-    "webhook": _webhook,
-}
