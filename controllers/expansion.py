@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from rmctl.controllers.members import member_document, probe_problem
 from rmctl.resources.canonical_json import Document, digest_of, fingerprint, without
 from rmctl.resources.defaults import over_template, with_defaults
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import GivenWork, JobEntry, host_port, member_name
@@ -158,7 +158,7 @@ def restarts(now: JobSpec, wanted: JobSpec, run: str = "") -> bool:
 
 def another_run(now: JobSpec, wanted: JobSpec, run: str = "") -> bool:
     """Whether the wanted spec restarts the instance. An earlier restart of the job alone is not undone."""
-    restarted = max((at for at in (now.restarted_at, wanted.restarted_at) if at is not None), default=None)
+    restarted = latest((now.restarted_at, wanted.restarted_at))
     return run_fingerprint(wanted.model_copy(update={"restarted_at": restarted})) not in (run_fingerprint(now), run)
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.expansion import Expected, run_fingerprint
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import NodeService
@@ -41,8 +42,7 @@ def pin_bundle(
     for entry, named in entries.items():
         slots = list(named.values())
         sole = slots[0].job if len(slots) == 1 else None
-        restarts = (bundle.spec.restarted_at, None if sole is None else sole.spec.restarted_at)
-        restarted_at = max((at for at in restarts if at is not None), default=None)
+        restarted_at = latest((bundle.spec.restarted_at, None if sole is None else sole.spec.restarted_at))
         pin = _pin(entry, slots[0].wanted, slots, restarted_at, bundle.status.images, restorable)
         pins.append(pin)
         # A sole job remembers the digest of its run. Without one in its spec, `rmctl restart JOB` resolves the tag.

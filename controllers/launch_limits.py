@@ -6,6 +6,7 @@ Provider failures never count here. They close a place for every job, through `S
 from __future__ import annotations
 
 from rmctl.controllers.instance_description import describe
+from rmctl.controllers.messages import counted
 from rmctl.controllers.supply import Supply
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
@@ -42,7 +43,7 @@ def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
     used = [launch for launch in status.launches if launch.used_up_at is not None and now - launch.used_up_at < HOUR]
     if len(used) < limit:
         return ""
-    instances = "1 instance" if len(used) == 1 else f"{len(used)} instances"
+    instances = counted(len(used), "instance")
     return (
         f"the job has used up {instances} within an hour, and machinesPerJobPerHour of pool {pool.name} is {limit}; "
         f"`rmctl restart {people(job.name)}` resets the count"

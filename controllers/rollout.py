@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.rollout import (
     AwaitedJob,
     GroupProgress,
@@ -235,7 +236,7 @@ class _Rollout:
             reason = "Busy"
         progress = _with_suspension(self.progress, reason, self.now).model_copy(
             update={
-                "since": min((job.since for job in awaited if job.since is not None), default=None),
+                "since": earliest(job.since for job in awaited),
                 "groups": dict(self.groups),
                 "awaited": awaited,
                 "ignored": tuple(sorted(self.ignored)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from functools import lru_cache
 
@@ -30,6 +31,21 @@ def utc_time(seconds: float) -> str:
 def whole_milliseconds(seconds: float) -> float:
     """The instant as it comes back from the wire or the store: in whole milliseconds."""
     return round(seconds * 1000) / 1000
+
+
+def earliest(times: Iterable[float | None]) -> float | None:
+    """The earliest of the times that are set; None if there is none."""
+    return min((at for at in times if at is not None), default=None)
+
+
+def latest(times: Iterable[float | None]) -> float | None:
+    """The latest of the times that are set; None if there is none."""
+    return max((at for at in times if at is not None), default=None)
+
+
+def next_after(now: float, times: Iterable[float | None]) -> float | None:
+    """The earliest of the times that are later than `now`; None if there is none."""
+    return min((at for at in times if at is not None and at > now), default=None)
 
 
 def instant(value: object) -> float:

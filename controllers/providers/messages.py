@@ -27,6 +27,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.message_requests import PROVIDER, SEND
 from rmctl.controllers.providers.hook_formats import ROUTING_KEY_LENGTH, BadRoutingKey, requests_for
 from rmctl.controllers.runtime.driver import Safety
+from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import mail_recipients
@@ -164,8 +165,7 @@ class MessageDriver:
     def _failed(self, effect: EffectRecord, reason: str) -> Answer:
         if self._environment.now() >= effect.created_at + GIVE_UP_SECONDS:
             return Rejected(f"{reason}; gave up after an hour", "UNDELIVERED")
-        pause = FIRST_RETRY_SECONDS * 2 ** min(effect.attempts - 1, 10)
-        return Deferred(reason, min(pause, LONGEST_RETRY_SECONDS))
+        return Deferred(reason, exponential_delay(effect.attempts, FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS))
 
     def _send_mail(self, effect: EffectRecord, address: str, attempt: Attempt) -> None:
         server, recipients = self._mail, mail_recipients(address)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeVar
 
 from rmctl.controllers.runtime.decision import Change, Decision
+from rmctl.resources.instants import earliest
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
@@ -41,8 +42,8 @@ class Builder(Generic[S]):
 
     def requeue_at(self, *times: float | None) -> Self:
         """Reconcile again no later than the earliest of these times, in unix seconds."""
-        earliest = min((at for at in (self.next_pass, *times) if at is not None), default=None)
-        return self if earliest == self.next_pass else changed(self, next_pass=earliest)
+        at = earliest((self.next_pass, *times))
+        return self if at == self.next_pass else changed(self, next_pass=at)
 
     def adding(
         self,

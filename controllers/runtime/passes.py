@@ -32,6 +32,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.outcomes import LogFields, Outcomes
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import conditions
+from rmctl.resources.instants import earliest
 from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
@@ -132,7 +133,7 @@ class Passes:
             self._in_bulk = bulk is not None and bulk <= tx.now
             self._trigger.run(tx, busy=self._in_bulk)
             self._trigger.start_timer()
-            return min((at for at in (queue.next_due(tx), bulk) if at is not None), default=None)
+            return earliest((queue.next_due(tx), bulk))
         except RunAgain:
             raise
         except BaseException as error:

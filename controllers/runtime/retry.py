@@ -26,8 +26,12 @@ class Draws(Protocol):
 
 def backoff(errors: int, random: Draws) -> float:
     """Seconds after the nth error in a row (1 s × 2ⁿ⁻¹, cap 60 s, then a factor in [0.8, 1.2])."""
-    exponent = min(max(errors - 1, 0), MAX_EXPONENT)
-    return min(FIRST_SECONDS * 2.0**exponent, CAP_SECONDS) * random.uniform(0.8, 1.2)
+    return exponential_delay(max(errors, 1), FIRST_SECONDS, CAP_SECONDS) * random.uniform(0.8, 1.2)
+
+
+def exponential_delay(failures: int, first_seconds: float, cap_seconds: float) -> float:
+    """Seconds after the nth failure in a row: `first_seconds` × 2ⁿ⁻¹, up to `cap_seconds`."""
+    return min(first_seconds * 2.0 ** min(failures - 1, MAX_EXPONENT), cap_seconds)
 
 
 class RetryingWriter:

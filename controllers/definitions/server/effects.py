@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.runtime.outcomes import ExpectedFailure
+from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import MAX_DEPTH, Document, canonical, depth
 from rmctl.resources.model import spelled
 from rmctl.resources.names import TYPE
@@ -197,7 +198,7 @@ def _retry_time(last: RunRecord) -> float:
     """Retry the first interruption at once, and later ones with growing pauses, up to a minute."""
     if last.attempt == 1:
         return 0.0
-    return (last.completed_at or 0.0) + min(2.0 ** min(last.attempt - 2, 6), LONGEST_PAUSE_SECONDS)
+    return (last.completed_at or 0.0) + exponential_delay(last.attempt - 1, 1.0, LONGEST_PAUSE_SECONDS)
 
 
 def _due_time(found: EffectRecord) -> float:
@@ -206,7 +207,7 @@ def _due_time(found: EffectRecord) -> float:
         return found.available_at
     if found.attempts < 2 or found.started_at is None:
         return 0.0
-    return found.started_at + min(2.0 ** min(found.attempts - 1, 6), LONGEST_PAUSE_SECONDS)
+    return found.started_at + exponential_delay(found.attempts, 1.0, LONGEST_PAUSE_SECONDS)
 
 
 def _final_result(record: EffectRecord) -> Document:

@@ -24,7 +24,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.instants import latest, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, WatchedProblem
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
@@ -96,7 +96,7 @@ class AlertController:
                 for at, one in sorted(watched, key=lambda pair: pair[0])[:MAX_LISTED]
             ),
             messages=number,
-            last_sent_at=max((at for at in delivered if at is not None), default=None),
+            last_sent_at=latest(delivered),
             deliveries=tuple(deliveries),
         )
         ready = _ready(status, sending)

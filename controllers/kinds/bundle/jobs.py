@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rmctl.controllers.expansion import INSTANCE_FINALIZER, Expected, expand
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.resources.canonical_json import Document, without
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.template import TemplateSpec
@@ -26,8 +26,7 @@ def wanted_document(bundle: Bundle, document: Document, job: Job | None, *, brok
     Jobs by the clock keep to their times: neither a restart of the bundle nor a broken one concerns them.
     """
     own = None if job is None else job.spec.restarted_at
-    instants = [own] if "schedule" in document else [own, bundle.spec.restarted_at]
-    restarted = max((at for at in instants if at is not None), default=None)
+    restarted = own if "schedule" in document else latest((own, bundle.spec.restarted_at))
     return _completed(bundle, document, restarted, broken=broken)
 
 

@@ -27,7 +27,7 @@ from rmctl.controllers.messages import give_up_node
 from rmctl.controllers.node_loss import fenced
 from rmctl.resources import deletion
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import utc_time
+from rmctl.resources.instants import next_after, utc_time
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
@@ -223,4 +223,4 @@ def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float
         stop_key = instances.read(instance).stop_key
         refused = (r for r in view.effects.values() if r.key.startswith(stop_key) and r.state == "rejected")
         due += [(record.completed_at or record.created_at) + SPACING_SECONDS[0] for record in refused]
-    return min((at for at in due if at is not None and at > builder.now), default=None)
+    return next_after(builder.now, due)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import Room
 from rmctl.resources.devices import WHOLE, Device
+from rmctl.resources.instants import next_after
 from rmctl.resources.intervals import Hold, held_at, peak
 from rmctl.resources.kinds.node import Amount, Gpu, Node, NodeSpec, NodeStatus
 from rmctl.resources.kinds.pool import Health, InstanceShape, PoolSpec
@@ -106,8 +107,7 @@ def devices_for_placement(
 
 def next_booking_change(allocations: Sequence[Allocation], now: float) -> float | None:
     """When the next booking starts or ends; None if there is none."""
-    turns = (at for one in allocations if one.timed for at in (one.starts_at, one.ends_at))
-    return min((at for at in turns if at is not None and at > now), default=None)
+    return next_after(now, (at for one in allocations if one.timed for at in (one.starts_at, one.ends_at)))
 
 
 def gpus(devices: Sequence[Device], allocations: Sequence[Allocation], now: float) -> tuple[Gpu, ...]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.agents import PULL
 from rmctl.resources.conditions import Condition, condition, find
+from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.event import Event
@@ -49,7 +50,7 @@ def assess(
         tuple(_pull(node, image, last.get(image)) for image in new),
         tuple(one.key for image, one in last.items() if not one.final and image not in wanted),
         _condition(wanted, missing, last) if wanted else None,
-        min((at for at in due.values() if at is not None and at > now), default=None),
+        next_after(now, due.values()),
     )
 
 

@@ -14,6 +14,7 @@ import structlog
 from rmctl.controllers.providers.machines.catalog_lookup import Lookup, look_up, memory_of, merge, with_reported_memory
 from rmctl.controllers.providers.machines.catalog_source import CatalogSource
 from rmctl.controllers.runtime.periodic import PeriodicTask
+from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import Ref
@@ -153,7 +154,7 @@ def _store_lookup(tx: Tx, ref: Ref, tier: str, lookup: Lookup) -> float:
     catalog = merge(lookup, previous, _nodes(tx, ref.name, tier) if lookup.query.patterns else ())
     if catalog.problems:
         failures = 1 if stored is None or previous.query != lookup.query else stored.failures + 1
-        delay = min(FIRST_RETRY_SECONDS * 2.0 ** min(failures - 1, 30), MAX_RETRY_SECONDS)
+        delay = exponential_delay(failures, FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS)
         refreshed_at = previous.refreshed_at
     else:
         failures, delay, refreshed_at = 0, REFRESH_SECONDS, tx.now

@@ -21,6 +21,7 @@ from rmctl.controllers.machine_requests import (
 )
 from rmctl.controllers.providers.machines.cloud import ANY, EFFECT_TAG, FLEET_TAG, CallFailed, Cloud, tags_of
 from rmctl.controllers.runtime.driver import Safety
+from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.effect import (
     Absent,
@@ -363,8 +364,8 @@ def _unsettled(refusal: Rejected) -> Unknown:
 
 
 def _retry_termination(effect: EffectRecord, message: str, code: str) -> Deferred:
-    doubled = MIN_TERMINATION_RETRY_SECONDS * 2 ** min(effect.attempts - 1, 10)
-    return Deferred(message, min(doubled, MAX_TERMINATION_RETRY_SECONDS), code)
+    delay = exponential_delay(effect.attempts, MIN_TERMINATION_RETRY_SECONDS, MAX_TERMINATION_RETRY_SECONDS)
+    return Deferred(message, delay, code)
 
 
 def _ended(machine: Machine) -> Rejected:
