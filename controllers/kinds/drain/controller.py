@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from rmctl.controllers.disruption import Urgency
 from rmctl.controllers.fleet import drains
@@ -11,13 +12,12 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain import jobs, report
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.obstacles import Obstacle, Terms, find_obstacles
-from rmctl.controllers.kinds.drain.phases import Seen, next_phase
 from rmctl.controllers.kinds.drain.places import Place, find_places
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainStatus
+from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.names import Ref
 
 CHECK_SECONDS = 2.0
@@ -173,6 +173,54 @@ def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None, obstacle: Ob
         return jobs.entry(seen, "stuck", "was still there when the time was up")
     failure = jobs.failed_move(watch.drain, seen, watch.now)
     return jobs.entry(seen, "stuck", failure) if failure else no_fit or jobs.migration_for(watch.drain, seen)
+
+
+class Seen(NamedTuple):
+    """The state of a node that is drained."""
+
+    occupied: bool = True
+    """Jobs are left on it, or anything at all if its machine is to be terminated."""
+    moving: bool = False
+    """A job is on its way, or ends."""
+    late: bool = False
+    """The time of the drain is up."""
+    forced: bool = False
+    kept: bool = False
+    """The machine is not terminated in the end."""
+    ordered: bool = False
+    """The termination of the machine was ordered."""
+    refused: bool = False
+    """The provider has refused the termination for good."""
+    overdue: bool = False
+    """The phase `terminating` takes too long."""
+
+
+def next_phase(phase: DrainPhase, seen: Seen) -> DrainPhase:
+    """The phase that follows now; the same one if there is nothing to do but to wait.
+
+    Every phase has an end, whatever the moves of the drain's jobs do.
+    """
+    if phase in DRAIN_ENDS:
+        return phase
+    if phase == "terminating":
+        return _while_terminating(seen)
+    if not seen.occupied:
+        return "done" if seen.kept else "terminating"
+    if seen.late:
+        return "terminating" if seen.forced else "partial"
+    return "migrating" if seen.moving else "waiting"
+
+
+def _while_terminating(seen: Seen) -> DrainPhase:
+    if seen.refused:
+        return "failed"
+    if seen.ordered or (seen.kept and not seen.occupied):
+        return "done"
+    if seen.overdue:
+        return "failed"
+    if seen.occupied and not (seen.late and seen.forced):
+        return "migrating"
+    return "terminating"
 
 
 def _seen(watch: _Watch, entries: tuple[DrainedJob, ...]) -> Seen:

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.controllers.kinds.drain.controller import DrainController
+from rmctl.controllers.kinds.drain.controller import DrainController, Seen, next_phase
 from rmctl.controllers.kinds.drain.jobs import JobSeen
-from rmctl.controllers.kinds.drain.phases import Seen, next_phase
 from rmctl.controllers.kinds.drain.places import Plans
 from rmctl.controllers.kinds.drain.view import DrainView
 from rmctl.controllers.machine_orders import Provisioner
