@@ -9,12 +9,12 @@ from rmctl.controllers.instance_description import describe
 from rmctl.controllers.messages import counted
 from rmctl.controllers.supply import Supply
 from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.node import InstanceDescription
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import people
 
-HOUR = 3600.0
 NOT_ON_DISK = {"subnets", "tags", "labels", "capacity_reservation"}
 """The launch settings that have no effect on what an instance can run."""
 

@@ -18,6 +18,7 @@ from rmctl.controllers.runtime.watches import Hooks
 from rmctl.controllers.supply import Supply
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
 from rmctl.resources.kinds.node import Node
@@ -38,7 +39,6 @@ from rmctl.store.capacity.machines import forget_sold_out
 from rmctl.store.catalogs import drop as drop_catalogs
 
 Notice = TypeVar("Notice", Reclaim, Recommendation)
-HOUR = 3600.0
 MAX_NAMED_TYPES = 3
 HELD_SECONDS = 60.0
 """How often a pool under the brake is reconciled if nothing wakes it."""

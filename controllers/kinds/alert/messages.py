@@ -37,7 +37,7 @@ def message_of(
     )
     text = "\n\n".join("\n".join(lines) for lines in sections if lines)
     items = [
-        *(_item("problem", one) for one in (*fresh, *lasting)[:LISTED]),
+        *(_item(one) for one in (*fresh, *lasting)[:LISTED]),
         *({"state": "over", "resource": one.resource, "condition": one.condition} for one in ended[:LISTED]),
     ]
     return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST, "items": items}
@@ -101,9 +101,9 @@ def _target(one: Problem) -> str:
     return str(one.ref) if one.ref.project in ("", "default") else f"{one.ref} -n {one.ref.project}"
 
 
-def _item(state: str, one: Problem) -> Document:
+def _item(one: Problem) -> Document:
     return {
-        "state": state,
+        "state": "problem",
         "resource": name_of(one),
         "condition": one.condition,
         "reason": one.reason,

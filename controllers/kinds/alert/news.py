@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of, is_escalation
 from rmctl.controllers.kinds.alert.messages import name_of
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.alert import AlertSpec, Delivery, ReportedProblem
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.problem import Problem
 
-HOUR = 3600.0
 MAX_REPORTED = 1000
 """Per destination. Further problems are reported once these are resolved."""
 

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine
 from rmctl.controllers.messages import counted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus, StayingReservation
+from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainStatus, StayingReservation
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.event import Event
 
@@ -122,16 +122,14 @@ def _way_out(drain: Drain, status: DrainStatus) -> str:
 def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:
     """One event if the phase or the state of a job has changed."""
     before = {(one.project, one.job_id): one.status for one in drain.status.jobs}
-    changed = [one for one in status.jobs if before.get((one.project, one.job_id)) != one.status]
+    changed = [
+        f"{job.job_id} {job.status}" for job in status.jobs if before.get((job.project, job.job_id)) != job.status
+    ]
     begun = drain.status.started is None
     if not changed and not begun and (status.phase, status.cancelled) == (drain.status.phase, drain.status.cancelled):
         return ()
     phase = "cancelled" if status.cancelled else status.phase
-    message = f"{phase}: {_changes(changed)}" if changed else phase
+    message = f"{phase}: {named(changed)}" if changed else phase
     failed = status.phase in ("partial", "failed") and not status.cancelled
     payload = {"phase": status.phase, "counts": status.counts.model_dump(mode="json")}
     return (Event("DrainProgress", message, "Warning" if failed else "Normal", payload),)
-
-
-def _changes(changed: Sequence[DrainedJob]) -> str:
-    return named([f"{one.job_id} {one.status}" for one in changed])

@@ -10,6 +10,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.drain.jobs import JobSeen
 from rmctl.controllers.kinds.drain.places import Plans
 from rmctl.controllers.machine_orders import Provisioner
+from rmctl.controllers.machine_requests import TERMINATE
 from rmctl.controllers.placement_requests import Mate
 from rmctl.controllers.supply import Supply
 from rmctl.resources.kinds.bundle import Bundle
@@ -20,8 +21,6 @@ from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.names import ROLES, Ref, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING
-
-TERMINATE = "TerminateMachine"
 
 
 @dataclass(frozen=True)

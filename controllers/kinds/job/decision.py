@@ -9,17 +9,12 @@ from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job import instances
 from rmctl.controllers.kinds.job.instances import InstanceState
-from rmctl.controllers.kinds.job.recovery import (
-    HOUR,
-    after_clock_change,
-    recent_restarts,
-    restart_limit,
-    without_instance,
-)
+from rmctl.controllers.kinds.job.recovery import after_clock_change, recent_restarts, restart_limit, without_instance
 from rmctl.controllers.kinds.job.view import JobView
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Blocker, Deferral, DeferralReason, DisruptionCause, Job, JobStatus, Move
 from rmctl.resources.model import updated

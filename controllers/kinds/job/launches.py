@@ -9,11 +9,12 @@ from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.instances import NotStarted
 from rmctl.controllers.kinds.job.placer import placement_request
-from rmctl.controllers.kinds.job.recovery import FAILURE, HOUR, LOSS, RULES
+from rmctl.controllers.kinds.job.recovery import FAILURE, LOSS, RULES
 from rmctl.controllers.machine_orders import Assignment
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import refusal
 from rmctl.resources.conditions import condition
+from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Launch
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event

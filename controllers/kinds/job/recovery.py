@@ -9,6 +9,7 @@ from rmctl.controllers.expansion import run_fingerprint
 from rmctl.controllers.kinds.job import messages
 from rmctl.controllers.launch_limits import image_refusals
 from rmctl.controllers.messages import refused_start
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.kinds.pool import Pool
@@ -30,7 +31,6 @@ SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Between an exit and the next start, by failures in a row; the last one repeats."""
 STEADY_SECONDS = 600.0
 """An instance that ran this long resets the failures in a row."""
-HOUR = 3600.0
 DEFAULT_RESTART_LIMIT = 6
 MOST_REFUSALS = 20
 NO_EXCLUSION = dict.fromkeys(("excluded_node", "excluded_cause", "excluded_reason"))

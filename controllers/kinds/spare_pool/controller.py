@@ -16,6 +16,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.supply import Supply
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -31,7 +32,6 @@ from rmctl.resources.kinds.spare_pool import (
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 
-HOUR = 3600.0
 BACKOFF_SECONDS = 60.0
 """How long no machine is ordered after one that did not come."""
 RETRY_SECONDS = 1.0
@@ -108,7 +108,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         ordered=status.ordered + len(machines),
         applied=fields_of(spec),
     )
-    status = updated(status, conditions=report.conditions(resource, status, obstacle))
+    status = updated(status, conditions=tuple(report.conditions(resource, status, obstacle)))
     counts = (status.target, status.effective, status.prospective)
     changed = counts != (resource.status.target, resource.status.effective, resource.status.prospective)
     checks = (view.check_seconds, *((obstacle.until - now,) if obstacle is not None and obstacle.until else ()))

@@ -28,10 +28,6 @@ def nodes(
     return tuple(sorted((*present, *ordered), key=lambda one: one.name))
 
 
-def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> tuple[Condition, ...]:
-    return tuple(_conditions(resource, status, obstacle))
-
-
 def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
     parts = [f"{status.ready} of {counted(status.target, 'spare')}"]
     if status.prospective:
@@ -41,7 +37,7 @@ def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
     return ", ".join(parts)
 
 
-def _conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> Iterator[Condition]:
+def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> Iterator[Condition]:
     ready, figures = status.ready, describe_counts(resource, status)
     words = f"has {figures}" + (f"; {obstacle.message}" if obstacle is not None else "")
     known = resource.status.conditions
