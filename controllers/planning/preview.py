@@ -15,8 +15,14 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, request_for
-from rmctl.controllers.planning.bundle_change import BundleChange, read_change, release
-from rmctl.controllers.planning.change_warnings import change_warnings, keeps_running, stops_first
+from rmctl.controllers.planning.bundle_change import (
+    BundleChange,
+    change_warnings,
+    keeps_running,
+    read_change,
+    release,
+    stops_first,
+)
 from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.supply import Supply

@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.node_service import VERSION_LABEL, NodeServiceController, version_of
 from rmctl.controllers.placement_requests import policy_of, request_for
-from rmctl.controllers.planning.change_warnings import keeps_running
+from rmctl.controllers.planning.bundle_change import keeps_running
 from rmctl.controllers.planning.preview import Preview
 from rmctl.controllers.planning.purchases import PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
