@@ -11,7 +11,8 @@ from time import thread_time
 from benchmarks.figures import Figure
 from benchmarks.placement import POLICY, a_fleet, requests
 from rmctl.placement import Amounts, FleetView, Request
-from rmctl.placement.explain.explanation import trace, would_fit
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import trace
 
 ROUNDS = 3
 

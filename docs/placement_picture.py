@@ -21,8 +21,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import shares
-from rmctl.placement.explain.explanation import tree
-from rmctl.placement.explain.trace import trace
+from rmctl.placement.explain.trace import trace, tree
 from rmctl.placement.filters import FILTERS
 
 HERE = Path(__file__).resolve().parent

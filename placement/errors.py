@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 
-class PlacementError(Exception):
-    """Base of all errors of this package."""
-
-
-class InvalidRequest(PlacementError):
+class InvalidRequest(Exception):
     """A request or policy that is invalid whatever the fleet; nothing was planned."""
 
     code = "INVALID_INPUT"

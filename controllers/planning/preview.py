@@ -27,19 +27,9 @@ from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
-from rmctl.placement.explain.explanation import (
-    Suggestion,
-    Trace,
-    drawn,
-    no_machines,
-    own_ports,
-    own_reservations,
-    sentence,
-    trace,
-    tree,
-    would_fit,
-)
-from rmctl.placement.explain.trace import trace_of
+from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
+from rmctl.placement.explain.suggestions import Suggestion, would_fit
+from rmctl.placement.explain.trace import Trace, drawn, sentence, trace, trace_of, tree
 from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
 from rmctl.resources.cron import next_time

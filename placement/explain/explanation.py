@@ -1,34 +1,15 @@
-"""Explanations of plans: the sentence, the trace, and the suggestions."""
+"""Clauses that extend the sentence of an unschedulable request: about elastic tiers, ports and reservations."""
 
 from __future__ import annotations
 
 from rmctl.placement.context import context_of
-from rmctl.placement.explain.suggestions import Suggestion, would_fit
-from rmctl.placement.explain.trace import Summary, Trace, drawn, sentence, summary, trace, tree
 from rmctl.placement.filters import refusal
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import machine_for
 from rmctl.placement.request import Request
 from rmctl.placement.reservations import reserved_shares
-from rmctl.placement.result import after_lost_races
 from rmctl.resources.instants import rfc3339
-
-__all__ = [
-    "Suggestion",
-    "Summary",
-    "Trace",
-    "after_lost_races",
-    "drawn",
-    "no_machines",
-    "own_ports",
-    "own_reservations",
-    "sentence",
-    "summary",
-    "trace",
-    "tree",
-    "would_fit",
-]
 
 
 def no_machines(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:

@@ -8,7 +8,8 @@ from rmctl.placement.amounts import SCALE
 from rmctl.placement.claims import devices_on
 from rmctl.placement.context import context_of
 from rmctl.placement.criteria import CRITERIA
-from rmctl.placement.explain.explanation import Summary, sentence, summary, trace, would_fit
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import Summary, sentence, summary, trace
 from rmctl.placement.filters import FILTERS
 from rmctl.placement.reservations import reserved_shares
 from tests.support.placement_brute import judge

@@ -13,7 +13,9 @@ from rmctl.controllers.machine_orders import Provisioner
 from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.placement_requests import Mate
 from rmctl.placement import FleetView, PoolPolicy, Request, claim_for
-from rmctl.placement.explain.explanation import no_machines, sentence, would_fit
+from rmctl.placement.explain.explanation import no_machines
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import sentence
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 

@@ -12,8 +12,8 @@ from rmctl.controllers.kinds.job.placer import claim_for, gpu_index, placement_e
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.placement import FleetView, plan
-from rmctl.placement.explain.explanation import no_machines, sentence
-from rmctl.placement.explain.trace import FIRST_RANKED, summary
+from rmctl.placement.explain.explanation import no_machines
+from rmctl.placement.explain.trace import FIRST_RANKED, sentence, summary
 from rmctl.resources.kinds.drain import DRAIN_LABEL
 from rmctl.resources.kinds.job import Move
 from rmctl.resources.kinds.job_references import shown_peers

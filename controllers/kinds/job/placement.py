@@ -37,9 +37,9 @@ from rmctl.placement import (
     place,
     plan,
 )
-from rmctl.placement.explain.explanation import after_lost_races, drawn, no_machines, own_ports, own_reservations
-from rmctl.placement.explain.trace import FIRST_RANKED, summary
-from rmctl.placement.result import NO_CAPACITY
+from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
+from rmctl.placement.explain.trace import FIRST_RANKED, drawn, summary
+from rmctl.placement.result import NO_CAPACITY, after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Job

@@ -23,7 +23,7 @@ from rmctl.controllers.placement_settings import PLAIN, Scheduling
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.placement import FleetView
-from rmctl.placement.explain.explanation import after_lost_races
+from rmctl.placement.result import after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339, whole_milliseconds

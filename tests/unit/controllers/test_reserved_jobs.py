@@ -11,7 +11,8 @@ from rmctl.controllers.kinds.job.placer import placement_request
 from rmctl.controllers.kinds.reservation.requests import holder_of
 from rmctl.controllers.placement_requests import policy_of
 from rmctl.placement import plan
-from rmctl.placement.explain.explanation import sentence, would_fit
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import sentence
 from rmctl.resources.devices import Booking
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.reservation import ReservationSpec

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from rmctl.placement import plan
-from rmctl.placement.explain.explanation import sentence, trace, tree, would_fit
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import sentence, trace, tree
 from rmctl.placement.search.search import place
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request
 

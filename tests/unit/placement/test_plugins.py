@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.placement import WEIGHTED, Placed, PoolPolicy, Ranking, place, plan, ranking_from
 from rmctl.placement.amounts import SCALE
-from rmctl.placement.explain.explanation import trace
+from rmctl.placement.explain.trace import trace
 from rmctl.placement.plugins.interface import Plugin, Scorer
 from rmctl.placement.policy import reweighted, with_scorers
 from tests.support.placement_cards import a_gpu_node, gpus

@@ -15,7 +15,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.amounts import SCALE
 from rmctl.placement.criteria import shares
-from rmctl.placement.explain.explanation import drawn, trace
+from rmctl.placement.explain.trace import drawn, trace
 from rmctl.placement.policy import draw
 from tests.support.placement_worlds import LOCAL, ONE_TIER, a_claim, a_fleet, a_node, a_request
 

@@ -10,7 +10,8 @@ import pytest
 from tests.architecture.tree import ROOT
 
 LOADED = (
-    "import sys; from rmctl.placement.explain import explanation; from rmctl.placement import gang; print(*sys.modules)"
+    "import sys; from rmctl.placement.explain import explanation, suggestions, trace; "
+    "from rmctl.placement import gang; print(*sys.modules)"
 )
 
 

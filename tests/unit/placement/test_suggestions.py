@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from rmctl.placement import PoolPolicy, Shape, Spare, TierPolicy, plan
-from rmctl.placement.explain.explanation import Suggestion, would_fit
-from rmctl.placement.explain.suggestions import next_name
+from rmctl.placement.explain.suggestions import Suggestion, next_name, would_fit
 from tests.support.placement_cards import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, ONE_TIER, POOL, a_claim, a_fleet, a_node, a_request, vcpu
 

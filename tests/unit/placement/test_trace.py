@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from rmctl.placement import Forbid, PoolPolicy, Shape, Spare, TierPolicy, plan
-from rmctl.placement.explain.explanation import summary, trace, tree, would_fit
+from rmctl.placement.explain.suggestions import would_fit
+from rmctl.placement.explain.trace import summary, trace, tree
 from tests.support.placement_worlds import a_claim, a_fleet, a_node, a_request, vcpu
 
 FLEET = a_fleet(

@@ -3,7 +3,8 @@
 import pytest
 
 from rmctl.placement import plan
-from rmctl.placement.explain.explanation import after_lost_races, sentence
+from rmctl.placement.explain.trace import sentence
+from rmctl.placement.result import after_lost_races
 from tests.support.placement_worlds import ONE_TIER, a_claim, a_fleet, a_node, a_request
 
 
