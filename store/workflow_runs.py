@@ -192,23 +192,20 @@ def complete(tx: Tx, said: Completion) -> str | None:
     needed. Ignored completions are recorded as events.
     """
     run = by_id(tx, said.run_id)
+    if run is None:
+        return "no such run"
     refused = _refused(tx, run, said)
     if refused is not None:
-        ref = None if run is None else run.owner
-        if ref is not None:
-            words = f"{said.key}: run {said.run_id} reported {said.state}: {refused}"
-            events.add(tx, ref, said.uid, Event("WorkflowCompletionIgnored", words, "Warning"))
+        words = f"{said.key}: run {said.run_id} reported {said.state}: {refused}"
+        events.add(tx, run.owner, said.uid, Event("WorkflowCompletionIgnored", words, "Warning"))
         return refused
-    assert run is not None
     error = None if said.error is None else shortened(said.error)
     result = None if said.result is None else canonical(said.result)
     change(tx, run, state=said.state, result=result, error=error, completed_at=tx.now, waits_for=None)
     return None
 
 
-def _refused(tx: Tx, run: RunRecord | None, completion: Completion) -> str | None:
-    if run is None:
-        return "no such run"
+def _refused(tx: Tx, run: RunRecord, completion: Completion) -> str | None:
     if (run.uid, run.key, run.attempt) != (completion.uid, completion.key, completion.attempt):
         return "it is for another request or attempt"
     newest = find(tx, run.uid, run.key)
