@@ -6,14 +6,15 @@ Provider failures never count here. They close a place for every job, through `S
 from __future__ import annotations
 
 from rmctl.controllers.instance_description import describe
+from rmctl.controllers.messages import counted
 from rmctl.controllers.supply import Supply
 from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal
 from rmctl.resources.kinds.node import InstanceDescription
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import people
 
-HOUR = 3600.0
 NOT_ON_DISK = {"subnets", "tags", "labels", "capacity_reservation"}
 """The launch settings that have no effect on what an instance can run."""
 
@@ -42,7 +43,7 @@ def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
     used = [launch for launch in status.launches if launch.used_up_at is not None and now - launch.used_up_at < HOUR]
     if len(used) < limit:
         return ""
-    instances = "1 instance" if len(used) == 1 else f"{len(used)} instances"
+    instances = counted(len(used), "instance")
     return (
         f"the job has used up {instances} within an hour, and machinesPerJobPerHour of pool {pool.name} is {limit}; "
         f"`rmctl restart {people(job.name)}` resets the count"

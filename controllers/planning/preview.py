@@ -15,25 +15,21 @@ from rmctl.controllers.kinds.job.view import JobView, Sibling
 from rmctl.controllers.machine_orders import Assignment, Provisioner
 from rmctl.controllers.messages import missing_pool
 from rmctl.controllers.placement_requests import Mate, request_for
-from rmctl.controllers.planning.bundle_change import BundleChange, read_change, release
-from rmctl.controllers.planning.change_warnings import change_warnings, keeps_running, stops_first
+from rmctl.controllers.planning.bundle_change import (
+    BundleChange,
+    change_warnings,
+    keeps_running,
+    read_change,
+    release,
+    stops_first,
+)
 from rmctl.controllers.planning.purchases import Advice, PlannedFleet
 from rmctl.controllers.planning.reader import PlanReader
 from rmctl.controllers.supply import Supply
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, claim_for, plan
-from rmctl.placement.explain.explanation import (
-    Suggestion,
-    Trace,
-    drawn,
-    no_machines,
-    own_ports,
-    own_reservations,
-    sentence,
-    trace,
-    tree,
-    would_fit,
-)
-from rmctl.placement.explain.trace import trace_of
+from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
+from rmctl.placement.explain.suggestions import Suggestion, would_fit
+from rmctl.placement.explain.trace import Trace, drawn, sentence, trace, trace_of, tree
 from rmctl.placement.filters import Rejection
 from rmctl.placement.request import CAPABILITY_PREFIX
 from rmctl.resources.cron import next_time

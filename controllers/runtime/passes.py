@@ -32,6 +32,7 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.outcomes import LogFields, Outcomes
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import conditions
+from rmctl.resources.instants import earliest
 from rmctl.resources.resource import Resource
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
@@ -132,7 +133,7 @@ class Passes:
             self._in_bulk = bulk is not None and bulk <= tx.now
             self._trigger.run(tx, busy=self._in_bulk)
             self._trigger.start_timer()
-            return min((at for at in (queue.next_due(tx), bulk) if at is not None), default=None)
+            return earliest((queue.next_due(tx), bulk))
         except RunAgain:
             raise
         except BaseException as error:
@@ -231,9 +232,8 @@ class Passes:
         view = controller.observe(resource, reader)
         released = pausing.released(tx, resource)
         seed = self._environment.random().getrandbits(32)
-        seen = self._domain.seen() if controller.places else {}
         clock_set_at = None if self.epoch.change is None else self.epoch.change.at
-        facts = Facts(tx.now, seed, dict(excluded), conflicts, seen, clock_set_at)
+        facts = Facts(tx.now, seed, dict(excluded), conflicts, self._domain.seen(), clock_set_at)
         decision = controller.decide(resource, view, facts)
         return resource, replace(decision, wake=(*decision.wake, *released)) if released else decision
 

@@ -16,6 +16,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.supply import Supply
+from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -31,7 +32,6 @@ from rmctl.resources.kinds.spare_pool import (
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 
-HOUR = 3600.0
 BACKOFF_SECONDS = 60.0
 """How long no machine is ordered after one that did not come."""
 RETRY_SECONDS = 1.0
@@ -54,10 +54,10 @@ class SparePoolView:
 
 
 class SparePoolController:
-    kind = "spare-pool"
-    places = True
-    watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
     """Its orders show in the fleet view before they are committed, as those of jobs do."""
+
+    kind = "spare-pool"
+    watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
 
     def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:
         name = resource.spec.pool
@@ -108,7 +108,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         ordered=status.ordered + len(machines),
         applied=fields_of(spec),
     )
-    status = updated(status, conditions=report.conditions(resource, status, obstacle))
+    status = updated(status, conditions=tuple(report.conditions(resource, status, obstacle)))
     counts = (status.target, status.effective, status.prospective)
     changed = counts != (resource.status.target, resource.status.effective, resource.status.prospective)
     checks = (view.check_seconds, *((obstacle.until - now,) if obstacle is not None and obstacle.until else ()))
