@@ -145,11 +145,3 @@ class BrokenRule(NamedTuple):
     words: str
     code: str = ""
     missing: bool = False
-
-
-class InvalidField(ValueError):
-    """Raised by a validator to blame a field below the value that it checks, such as `jobs[0].coLocateWith`."""
-
-    def __init__(self, field: str, message: str) -> None:
-        super().__init__(f"{field}: {message}")
-        self.field, self.message = field, message

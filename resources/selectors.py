@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any, Literal
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.model import InvalidField
+from rmctl.resources.errors import InvalidField
 
 Operator = Literal["In", "NotIn", "Exists", "DoesNotExist", "Gt", "Gte", "Lt", "Lte"]
 Scalar = str | int | float | bool

@@ -13,7 +13,8 @@ from pydantic_core import ErrorDetails
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import step
-from rmctl.resources.model import InvalidField, quoted, spelled
+from rmctl.resources.errors import InvalidField
+from rmctl.resources.model import quoted, spelled
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.resource import Spec
 

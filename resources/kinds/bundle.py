@@ -8,10 +8,11 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.defaults import DEFAULT_POOL
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_entry import MOST_JOBS, REFUSED_FIELDS, JobEntry
 from rmctl.resources.kinds.job_files import MAX_BUNDLE_BYTES, size_problem, total_size
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Bool, Frozen, Instant, Int, InvalidField, Number, Text, Timestamp, merged_by
+from rmctl.resources.model import Bool, Frozen, Instant, Int, Number, Text, Timestamp, merged_by
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 

@@ -12,8 +12,9 @@ from pydantic_core import CoreSchema
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS
 from rmctl.resources.device_asks import DeviceAsk
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_files import Files, ReloadSignal
-from rmctl.resources.model import Bool, Count, Frozen, Int, InvalidField, Number, Text
+from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text
 from rmctl.resources.names import MAX_LABEL, capability_problem, label_problem
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.images import JOB_FOLDER, SOCKET_FOLDER, split_mode

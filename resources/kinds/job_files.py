@@ -9,7 +9,8 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from rmctl.resources.canonical_json import digest_of
-from rmctl.resources.model import Bool, Count, Frozen, InvalidField, Text, spelled
+from rmctl.resources.errors import InvalidField
+from rmctl.resources.model import Bool, Count, Frozen, Text, spelled
 from rmctl.resources.records.images import JOB_FOLDER
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, with_values
 

@@ -6,8 +6,9 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field, model_validator
 
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job import MOVE_ENDS, MovePhase
-from rmctl.resources.model import Bool, Frozen, Instant, InvalidField, Text
+from rmctl.resources.model import Bool, Frozen, Instant, Text
 from rmctl.resources.names import job_key
 from rmctl.resources.resource import Resource, Spec, Status
 

@@ -9,10 +9,11 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl.resources.defaults import pool_of
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.alert import valid_selector
 from rmctl.resources.kinds.job_entry import REFUSED_FIELDS, PartialRequirements, Work
 from rmctl.resources.kinds.rollout import RolloutProgress, UpdatePolicy
-from rmctl.resources.model import Frozen, Int, InvalidField, Number, Text, Timestamp
+from rmctl.resources.model import Frozen, Int, Number, Text, Timestamp
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.resource import Resource, Spec, Status
 from rmctl.resources.selectors import Selector, parse

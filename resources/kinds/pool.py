@@ -11,8 +11,9 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.cron import Cron, TimeZone
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.catalog_status import CatalogStatus
-from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, InvalidField, Number, Text, merged_by
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
 from rmctl.resources.resource import Resource, Spec, Status
 
 LEAD_SECONDS = 300.0

@@ -7,8 +7,9 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from rmctl.resources.device_asks import DeviceAsk
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.instants import LAST, OUTSIDE
-from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, InvalidField, Text, Timestamp
+from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Resource, Spec, Status
 

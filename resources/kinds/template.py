@@ -7,9 +7,10 @@ from typing import ClassVar
 
 from pydantic import model_validator
 
+from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_entry import NO_SCHEDULE, REFUSED_FIELDS, GivenWork, PartialRequirements
 from rmctl.resources.kinds.job_files import MAX_TEMPLATE_BYTES, size_problem, total_size
-from rmctl.resources.model import InvalidField, Text
+from rmctl.resources.model import Text
 from rmctl.resources.records.images import short_reference
 from rmctl.resources.resource import Resource, Spec, Status
 
