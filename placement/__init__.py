@@ -1,41 +1,48 @@
 """Placement of jobs on nodes: pure functions over a view of the fleet."""
 
-from rmctl.placement.amounts import Amounts
-from rmctl.placement.claims import claim_for
+from rmctl.placement.amounts import NOTHING, Amounts
+from rmctl.placement.claims import Granted, claim_for
 from rmctl.placement.devices.matching import Ask
 from rmctl.placement.devices.topology import WHOLE, Atom, NodeDevices, node_devices
-from rmctl.placement.errors import InvalidRequest
+from rmctl.placement.errors import InvalidRequest, PlacementError
+from rmctl.placement.filters import Rejection
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView, Spare, in_order
 from rmctl.placement.planner import plan
 from rmctl.placement.policy import LEXICOGRAPHIC, WEIGHTED, PoolPolicy, Ranking, Shape, TierPolicy, ranking_from
-from rmctl.placement.request import CONTAINER, Forbid, Request, capability_labels, driver_label
-from rmctl.placement.result import Placed, Plan, Provision, Ranked, Unschedulable
+from rmctl.placement.request import CONTAINER, Forbid, Request, capability_labels, driver_label, spoken
+from rmctl.placement.result import Answer, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
 from rmctl.placement.search.search import place
 
 __all__ = [
     "CONTAINER",
     "LEXICOGRAPHIC",
+    "NOTHING",
     "WEIGHTED",
     "WHOLE",
     "Amounts",
+    "Answer",
     "Ask",
     "Atom",
     "Claim",
     "FleetView",
     "Forbid",
+    "Granted",
     "InvalidRequest",
     "NodeDevices",
     "NodeView",
     "Placed",
+    "PlacementError",
     "Plan",
     "PoolPolicy",
     "Provision",
     "Ranked",
     "Ranking",
+    "Rejection",
     "Request",
     "Shape",
     "Spare",
+    "TierOutcome",
     "TierPolicy",
     "Unschedulable",
     "capability_labels",
@@ -46,4 +53,5 @@ __all__ = [
     "place",
     "plan",
     "ranking_from",
+    "spoken",
 ]

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 
-class InvalidRequest(Exception):
+class PlacementError(Exception):
+    """Base of all errors of this package."""
+
+
+class InvalidRequest(PlacementError):
     """A request or policy that is invalid whatever the fleet; nothing was planned."""
 
     code = "INVALID_INPUT"
