@@ -41,7 +41,7 @@ FAILED, LASTS = "PULL_FAILED", "PULL_REFUSED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
 T = TypeVar("T")
 log = structlog.get_logger()
-NO_ENGINE = "none"
+DISABLED = "none"
 UNIX = "unix:"
 USER_SOCKETS = ("docker.sock", "podman/podman.sock")
 """Below XDG_RUNTIME_DIR."""
@@ -339,8 +339,8 @@ async def _call(engine: Engine, work: Callable[[Engine], T]) -> T:
 
 def check_engine(setting: str) -> None:
     """Raises SettingsRefused unless it is empty, `none` or `unix:/PATH`."""
-    if setting not in ("", NO_ENGINE) and _socket_path(setting) is None:
-        raise SettingsRefused(f'--engine: "{setting}" is neither unix:/PATH nor {NO_ENGINE}')
+    if setting not in ("", DISABLED) and _socket_path(setting) is None:
+        raise SettingsRefused(f'--engine: "{setting}" is neither unix:/PATH nor {DISABLED}')
 
 
 def list_sockets(setting: str, environment: Mapping[str, str]) -> tuple[Path, ...]:

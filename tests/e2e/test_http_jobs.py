@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from rmctl.controllers.admission import expected
+from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Broken, BundleStatus
 from rmctl.resources.kinds.job import JobStatus
@@ -37,7 +38,7 @@ class Explained:
 def explain(_tx, _job):
     refusal = "has 0 vcpu free, 1 needed"
     join = "rmctl node join n-1 --capacity 1 --capability nvenc"
-    return Explained(f"no node fits: 1 node {refusal}", (("n", refusal),), (f"more: {join}",), join)
+    return Explained(f"no node fits: 1 node {refusal}", (("n", refusal),), (Suggestion("more", join),), join)
 
 
 @pytest.fixture
