@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
 
 JOBS = """\
 apiVersion: rmctl/v1
@@ -134,34 +135,42 @@ def gap(migration: dict[str, Any]) -> tuple[str, str]:
 
 @pytest.mark.req("F271", "F272", "S8")
 def test_an_uncordon_names_every_job_and_lets_a_move_that_has_begun_arrive(fleet: Fleet, tmp_path: Path) -> None:
-    """Three of six jobs have moved. The next one stops only once a file exists, so that it is still on its way."""
-    go = tmp_path / "go"
-    stops = f"case $RM_JOB in *j3) while [ ! -e {go} ]; do sleep 0.05; done;; esac; exit 0"
+    """Three of six jobs have moved. The next one stops only once a file exists, so that it is still on its way.
+
+    The five jobs that fit on b move in the order in which their new instances are prepared, which varies.
+    """
+    go, stopped = tmp_path / "go", tmp_path / "stopped"
+    stopped.touch()
+    hold = f"while [ $(wc -l < {stopped}) -ge 4 ] && [ ! -e {go} ]; do sleep 0.05; done"
+    stops = f"echo $RM_JOB >> {stopped}; {hold}; exit 0"
     waits = f"trap '{stops}' TERM; while :; do sleep 0.05; done"
     fleet.agent("a", "--capacity", "6")
     applied(fleet, "ch", 6, command=["sh", "-c", waits])
     fleet.agent("b", "--capacity", "5")
     assert fleet.rmctl("drain", "a", "--wait=false").code == 0
-    awaited(fleet, "job/ch/primary/j3", "{.status.phase}", "stopping")
+    *left, moving = until(lambda: stopped.read_text().split(), lambda jobs: len(jobs) == 4)
+    awaited(fleet, f"job/{moving}", "{.status.phase}", "stopping")
+    jobs = [f"ch/primary/j{number}" for number in range(5)]
+    fates = dict.fromkeys(jobs, "stays on a: its move had not begun") | dict.fromkeys(left, "has left: runs on b")
+    fates[moving] = "moves on to b: its move has begun"
 
     preview = fleet.rmctl("uncordon", "a", "--dry-run")
     assert preview.out.startswith("node/a would be uncordoned\n")
     opened = fleet.rmctl("uncordon", "a")
     assert opened.out.splitlines() == [
         "node/a uncordoned",
-        *(f"  ch/primary/j{number}  has left: runs on b" for number in range(3)),
-        "  ch/primary/j3  moves on to b: its move has begun",
-        "  ch/primary/j4  stays on a: its move had not begun",
+        *(f"  {job}  {fates[job]}" for job in jobs),
         "  ch/primary/j5  stays on a",
     ]
     assert preview.out.splitlines()[1:] == opened.out.splitlines()[1:]
     assert fleet.rmctl("uncordon", "a").out == "node/a uncordoned\n"
     go.touch()
-    awaited(fleet, "job/ch/primary/j3", "{.status.node}", "b")
-    assert fleet.rmctl("wait", "job/ch/primary/j3").code == 0
+    awaited(fleet, f"job/{moving}", "{.status.node}", "b")
+    assert fleet.rmctl("wait", f"job/{moving}").code == 0
     applied(fleet, "new", 2)
     nodes = nodes_of_jobs(fleet)
-    assert [nodes[f"ch.primary.j{number}"] for number in range(6)] == ["b", "b", "b", "b", "a", "a"]
+    expected = ["b" if job in (*left, moving) else "a" for job in jobs]
+    assert [nodes[f"ch.primary.j{number}"] for number in range(6)] == [*expected, "a"]
     assert "a" in {nodes["new.primary.j0"], nodes["new.primary.j1"]}, "the node takes no new jobs"
     ready = next(one for one in read(fleet, "drain/a")["status"]["conditions"] if one["type"] == "Ready")
     assert (ready["status"], ready["reason"]) == ("True", "Cancelled")
