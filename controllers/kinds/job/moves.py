@@ -181,9 +181,11 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -
     """End the move. An update is not tried again if its new instance has itself failed."""
     move = move_steps.current_move(builder)
     target = builder.states.get(move.target or "")
-    if seen.target == "over":
-        reason += _how_it_ended(target)
     refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
+    if isinstance(target, StartRefused) and not refused and seen.abort:  # the abort cancelled the command
+        reason = seen.abort
+    elif seen.target == "over":
+        reason += _how_it_ended(target)
     if isinstance(target, StartRefused) and refused:
         builder = builder.adding(events=(rejection_event(target.record),))
     image = builder.view.image_of_new_instance(move.target_node or "", builder.now)

@@ -148,6 +148,14 @@ def test_a_target_that_is_refused_aborts_the_move_and_breaks_nothing(moving):
     assert moving.said()[:2] == ("True", "Running")
 
 
+def test_a_move_whose_prepare_command_was_cancelled_reports_why_it_was_cancelled(moving):
+    moving.run()
+    moving.migrations.clear()
+    moving.answer("prepare/1/2", "rejected", code="cancelled", error="no longer wanted")
+    moving.migrate(abort={"reason": "changed my mind"}).run()
+    assert (moving.job.status.move.phase, moving.job.status.move.reason) == ("aborted", "changed my mind")
+
+
 def test_an_exit_of_the_old_instance_before_it_is_a_failure_like_any_other(moving):
     moving.run()
     moving.answer("prepare/1/2", "applied").told("prepared", NEW).told("exited", OLD, code=1, ran_seconds=3.0).run()
