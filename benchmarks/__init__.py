@@ -1,1 +1,1 @@
-"""Benchmarks, each with a goal; they are not part of the tests."""
+"""Benchmarks with performance goals, run separately from the test suite."""

@@ -31,25 +31,25 @@ SUITES = (
 )
 
 
-def main(words: list[str]) -> int:
-    """Run the named suites, by default all. A suite may have an amount: `size=1000000`.
+def main(args: list[str]) -> int:
+    """Run the named suites (default: all). A suite may take a size, as in `size=1000000`.
 
     Returns 1 if a goal is missed, and 2 for an unknown suite.
     """
-    suites = [word.partition("=") for word in words or SUITES]
+    suites = [word.partition("=") for word in args or SUITES]
     unknown = sorted({name for name, _, _ in suites} - set(SUITES))
     if unknown:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES)}", file=sys.stderr)
         return 2
     configure_like_server()
-    print(f"{'what':<30}{'measured':<60}{'goal':<40}holds")
+    print(f"{'benchmark':<30}{'measured':<60}{'goal':<40}met")
     missed = False
     for name, _, amount in suites:
         measure = importlib.import_module(f"benchmarks.{name}").measure
-        for figure in measure(int(amount)) if amount else measure():
-            holds = {True: "yes", False: "no", None: "-"}[figure.ok]
-            print(f"{figure.name:<30}{figure.figure:<60}{figure.goal:<40}{holds}", flush=True)
-            missed |= figure.ok is False
+        for result in measure(int(amount)) if amount else measure():
+            verdict = {True: "yes", False: "no", None: "-"}[result.ok]
+            print(f"{result.name:<30}{result.figure:<60}{result.goal:<40}{verdict}", flush=True)
+            missed |= result.ok is False
     return int(missed)
 
 

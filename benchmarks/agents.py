@@ -1,4 +1,4 @@
-"""Many agents at one server: memory, CPU time, rate of heartbeats, and reconnecting after a restart.
+"""Measures a server with many agents: memory, CPU time, heartbeat rate, and reconnects after a restart.
 
 `RM_BENCH_AGENTS` is the number of agents, 1,000 by default.
 """
@@ -54,11 +54,11 @@ asyncio.run(serve())
 
 
 class Running:
-    """A process that has reported that it is ready."""
+    """A subprocess. The constructor blocks until it reports that it is ready."""
 
-    def __init__(self, *words: str) -> None:
+    def __init__(self, *args: str) -> None:
         self._popen = subprocess.Popen(
-            [sys.executable, *words], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+            [sys.executable, *args], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
         )
         assert self._popen.stdout is not None
         line = self._popen.stdout.readline()
@@ -92,57 +92,67 @@ def measure() -> list[Figure]:
         folder = Path(name)
         names = [f"node-{number:05d}" for number in range(AGENTS)]
         prepare_folder(folder, names)
-        return asyncio.run(_figures(folder, names))
+        return asyncio.run(_run(folder, names))
 
 
-async def _figures(folder: Path, names: list[str]) -> list[Figure]:
+async def _run(folder: Path, names: list[str]) -> list[Figure]:
     fakes = Fakes(f"unix:{folder}/agents.sock", names)
     server = await asyncio.to_thread(a_server, folder)
     await asyncio.sleep(SETTLE_SECONDS)
-    empty = server.memory
+    baseline = server.memory
     async with fakes.running():
         began = time.monotonic()
         await asyncio.wait_for(fakes.all_connected(), 300)
-        first = time.monotonic() - began
+        connect_seconds = time.monotonic() - began
         await asyncio.sleep(SETTLE_SECONDS)
-        each = (server.memory - empty) / len(names)
+        bytes_per_agent = (server.memory - baseline) / len(names)
         busy = server.busy_seconds
         await asyncio.sleep(IDLE_SECONDS)
         idle = (server.busy_seconds - busy) / IDLE_SECONDS
-        ratio, stored, bare = await _against_an_echo(folder, fakes)
+        ratio, stored, bare = await _compare_with_echo(folder, fakes)
         await asyncio.to_thread(server.end)
         await asyncio.sleep(AWAY_SECONDS)
         fakes.arrivals.clear()
         server = await asyncio.to_thread(a_server, folder)
-        gets, enough = _measure_gets(folder)
+        gets, stop = _measure_gets(folder)
         began = time.monotonic()
         await asyncio.wait_for(fakes.all_connected(), 300)
-        back = time.monotonic() - began
-        enough.set()
-        lost = await asyncio.to_thread(_lost, folder)
+        reconnect_seconds = time.monotonic() - began
+        stop.set()
+        lost = await asyncio.to_thread(_count_lost_nodes, folder)
     await asyncio.to_thread(server.end)
-    echo_each, echo_idle = await _idle_echo(folder, len(names))
-    share = _fullest_second(fakes.arrivals)
+    echo_bytes, echo_idle = await _idle_echo(folder, len(names))
+    share = _busiest_second(fakes.arrivals)
     return [
-        Figure("agents: memory", f"{each / 1000:.0f} KB each of {len(names)} agents", "≤ 60 KB", each <= 60_000),
+        Figure(
+            "agents: memory",
+            f"{bytes_per_agent / 1000:.0f} KB per agent, {len(names)} agents",
+            "≤ 60 KB",
+            bytes_per_agent <= 60_000,
+        ),
         Figure("agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03),
-        Figure("agents: idle echo", f"{echo_each / 1000:.0f} KB each, {echo_idle:.1%} of a core", "", None),
+        Figure("agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core", "", None),
         Figure(
             "agents: heartbeats",
             f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)",
             "≥ 0.5 × echo",
             ratio >= 0.5,
         ),
-        Figure("agents: first", f"all connected in {first:.1f} s", "", None),
-        Figure("agents: back", f"all reconnected in {back:.1f} s after {AWAY_SECONDS:.0f} s", "≤ 10 s", back <= 10),
-        Figure("reconnect: spread", f"{share:.0%} in the fullest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
+        Figure("agents: connect", f"all connected in {connect_seconds:.1f} s", "", None),
+        Figure(
+            "agents: reconnect",
+            f"all reconnected in {reconnect_seconds:.1f} s after {AWAY_SECONDS:.0f} s",
+            "≤ 10 s",
+            reconnect_seconds <= 10,
+        ),
+        Figure("reconnect: spread", f"{share:.0%} in the busiest second", "≤ 15 %", share <= MAX_SHARE_PER_SECOND),
         Figure("reconnect: get", f"slowest {max(gets):.2f} s of {len(gets)}", "< 1 s", max(gets) < 1),
         Figure("reconnect: lost", f"{lost} nodes", "0", lost == 0),
     ]
 
 
-async def _against_an_echo(folder: Path, fakes: Fakes) -> tuple[float, float, float]:
-    """(ratio, heartbeats per second, echoed messages per second), measured alternately."""
+async def _compare_with_echo(folder: Path, fakes: Fakes) -> tuple[float, float, float]:
+    """Return (ratio, heartbeats per second, echoed messages per second), from alternating runs."""
     echo = await asyncio.to_thread(an_echo, folder)
     rates = []
     for _ in range(ROUNDS):
@@ -150,14 +160,14 @@ async def _against_an_echo(folder: Path, fakes: Fakes) -> tuple[float, float, fl
             before = fakes.acknowledged
             await asyncio.sleep(BURST_SECONDS)
             stored = (fakes.acknowledged - before) / BURST_SECONDS
-        rates.append((stored, await _echoed(f"unix:{folder}/echo.sock", len(fakes.names))))
+        rates.append((stored, await _echo_rate(f"unix:{folder}/echo.sock", len(fakes.names))))
     echo.end()
     return sorted((stored / bare, stored, bare) for stored, bare in rates)[ROUNDS // 2]
 
 
-async def _echoed(address: str, streams: int) -> float:
-    """The rate of an echo server with the same number of streams."""
-    async with _talking(address, streams, pause=0.0) as echoed:
+async def _echo_rate(address: str, streams: int) -> float:
+    """Return the messages per second that an echo server handles with `streams` streams."""
+    async with _echo_streams(address, streams, pause=0.0) as echoed:
         await asyncio.sleep(BURST_SECONDS / 2)
         before = echoed()
         await asyncio.sleep(BURST_SECONDS)
@@ -165,21 +175,21 @@ async def _echoed(address: str, streams: int) -> float:
 
 
 async def _idle_echo(folder: Path, streams: int) -> tuple[float, float]:
-    """The cost of gRPC alone at the rate of heartbeats: (bytes of memory for each stream, share of a core)."""
+    """Return gRPC's own overhead at the heartbeat rate, as (bytes of memory per stream, fraction of a core)."""
     echo = await asyncio.to_thread(an_echo, folder)
-    empty = echo.memory
-    async with _talking(f"unix:{folder}/echo.sock", streams, pause=HEARTBEAT_SECONDS):
+    baseline = echo.memory
+    async with _echo_streams(f"unix:{folder}/echo.sock", streams, pause=HEARTBEAT_SECONDS):
         await asyncio.sleep(SETTLE_SECONDS)
         busy = echo.busy_seconds
         await asyncio.sleep(IDLE_SECONDS)
-        found = (echo.memory - empty) / streams, (echo.busy_seconds - busy) / IDLE_SECONDS
+        overhead = (echo.memory - baseline) / streams, (echo.busy_seconds - busy) / IDLE_SECONDS
     echo.end()
-    return found
+    return overhead
 
 
 @asynccontextmanager
-async def _talking(address: str, streams: int, pause: float) -> AsyncIterator[Callable[[], int]]:
-    """Streams to an echo server, each on a channel of its own. Yields a function that counts the answers so far."""
+async def _echo_streams(address: str, streams: int, pause: float) -> AsyncIterator[Callable[[], int]]:
+    """Open streams to an echo server, one channel per stream. Yields a function that returns the response count."""
     heartbeat = wire.Up(heartbeat=wire.Heartbeat(seq=1)).SerializeToString()
     count = 0
 
@@ -205,25 +215,25 @@ async def _talking(address: str, streams: int, pause: float) -> AsyncIterator[Ca
 
 
 def _measure_gets(folder: Path) -> tuple[list[float], threading.Event]:
-    """Send `get` requests one after the other until the event is set, and record their durations."""
+    """Send sequential `get` requests until the returned event is set, and record their durations."""
     durations: list[float] = []
-    enough = threading.Event()
+    stop = threading.Event()
 
-    def ask() -> None:
+    def poll() -> None:
         with _client(folder) as client:
-            while not enough.is_set():
+            while not stop.is_set():
                 began = time.monotonic()
                 client.get("/apis/rmctl/v1/pools").raise_for_status()
                 durations.append(time.monotonic() - began)
 
-    threading.Thread(target=ask, daemon=True).start()
-    return durations, enough
+    threading.Thread(target=poll, daemon=True).start()
+    return durations, stop
 
 
-def _lost(folder: Path) -> int:
+def _count_lost_nodes(folder: Path) -> int:
     with _client(folder) as client:
-        found = json.loads(client.get("/apis/rmctl/v1/nodes").text)["items"]
-    ready = ({c["type"]: c for c in node["status"].get("conditions", ())}.get("Ready", {}) for node in found)
+        nodes = json.loads(client.get("/apis/rmctl/v1/nodes").text)["items"]
+    ready = ({c["type"]: c for c in node["status"].get("conditions", ())}.get("Ready", {}) for node in nodes)
     return sum(condition.get("reason") == "Lost" for condition in ready)
 
 
@@ -231,12 +241,12 @@ def _client(folder: Path) -> httpx.Client:
     return httpx.Client(transport=httpx.HTTPTransport(uds=f"{folder}/rmctl.sock"), base_url="http://rmctl", timeout=60)
 
 
-def _fullest_second(arrivals: list[float]) -> float:
-    """The largest share of the arrivals within one second."""
+def _busiest_second(arrivals: list[float]) -> float:
+    """Return the largest fraction of the arrivals that falls within any one-second window."""
     ordered = sorted(arrivals)
-    most, end = 0, 0
+    peak, end = 0, 0
     for begin, at in enumerate(ordered):
         while end < len(ordered) and ordered[end] < at + 1.0:
             end += 1
-        most = max(most, end - begin)
-    return most / len(ordered)
+        peak = max(peak, end - begin)
+    return peak / len(ordered)

@@ -1,4 +1,4 @@
-"""More jobs than capacity: how soon waiting jobs get the room that others leave. `backlog=JOBS` sets how many wait."""
+"""Measures how quickly pending jobs take up freed capacity. `backlog=JOBS` sets the number of pending jobs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from benchmarks.served import SHARE, run_apart, served
 from rmctl.controllers.kinds.job.placement import retry_seconds
 
 ROOM = 200
-"""The jobs of a node."""
 
 
 def measure(jobs: int = 1000) -> Iterator[Figure]:
@@ -21,15 +20,20 @@ async def _run(jobs: int) -> list[Figure]:
         await server.rmctl("cordon", "node-1")
         await server.burst(ROOM)
         await server.add_backlog(jobs)
-        at_once, _ = await server.make_room(ROOM, "uncordon", "node-1")
+        uncordon_seconds, _ = await server.make_room(ROOM, "uncordon", "node-1")
         bundles = (f"b{number}" for number in range(ROOM))
-        singly, each = await server.make_room(ROOM, "delete", "--no-wait", "bundle", *bundles)
+        delete_seconds, cpu_seconds = await server.make_room(ROOM, "delete", "--no-wait", "bundle", *bundles)
         await server.add_backlog(2 * ROOM, first=jobs)
         idle = await server.idle(retry_seconds(jobs))
     return [
-        Figure("a node opens", f"{at_once:.1f} s until {ROOM} of {jobs:,} waiting jobs run", "", None),
         Figure(
-            "jobs leave one by one", f"{singly:.1f} s for {ROOM}, {each * 1000:.0f} ms of processor time each", "", None
+            "node uncordoned", f"{uncordon_seconds:.1f} s until {ROOM} of {jobs:,} pending jobs are running", "", None
         ),
-        Figure("waiting", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
+        Figure(
+            "jobs deleted one by one",
+            f"{delete_seconds:.1f} s for {ROOM}, {cpu_seconds * 1000:.0f} ms of CPU time per job",
+            "",
+            None,
+        ),
+        Figure("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
     ]

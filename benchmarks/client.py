@@ -17,18 +17,18 @@ TYPER = (sys.executable, "-c", "import typer")
 def measure() -> list[Figure]:
     with a_fleet() as fleet:
         fleet.server()
-        return list(_figures(fleet))
+        return list(_run(fleet))
 
 
-def _figures(fleet: Fleet) -> list[Figure]:
+def _run(fleet: Fleet) -> list[Figure]:
     environment = with_bytecode_cache(fleet)
 
-    def run(*line: str) -> int:
-        subprocess.run(line, env=environment, stdout=subprocess.DEVNULL, check=True)
+    def run(*argv: str) -> int:
+        subprocess.run(argv, env=environment, stdout=subprocess.DEVNULL, check=True)
         return 1
 
-    for line in (FLOOR, (*RMCTL, "get", "pools"), (*RMCTL, "get", "resources")):
-        run(*line)
+    for argv in (FLOOR, (*RMCTL, "get", "pools"), (*RMCTL, "get", "resources")):
+        run(*argv)
     floor, typer, pools, everything, version = (
         1000 / rate
         for rate in interleaved(
@@ -41,18 +41,20 @@ def _figures(fleet: Fleet) -> list[Figure]:
         )
     )
     return [
-        _figure("client: get pools", pools, floor, "≤ 1.25 × its imports", 1.25),
-        _figure("client: get resources", everything, floor, "≤ 1.25 × its imports", 1.25),
-        _figure("client: --version", version, typer, "≤ 1.1 × import typer", 1.1),
+        _result("client: get pools", pools, floor, "≤ 1.25 × its imports", 1.25),
+        _result("client: get resources", everything, floor, "≤ 1.25 × its imports", 1.25),
+        _result("client: --version", version, typer, "≤ 1.1 × import typer", 1.1),
     ]
 
 
 def with_bytecode_cache(fleet: Fleet) -> dict[str, str]:
-    """An environment in which bytecode is cached, as in an installed rmctl."""
+    """Return environment variables that enable bytecode caching, as in an installed rmctl."""
     environment = {**fleet.environment, "PYTHONPYCACHEPREFIX": str(fleet.folder / "bytecode")}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     return environment
 
 
-def _figure(name: str, measured: float, floor: float, goal: str, most: float) -> Figure:
-    return Figure(name, f"{measured / floor:.2f} × ({measured:.0f} of {floor:.0f} ms)", goal, measured <= most * floor)
+def _result(name: str, measured: float, floor: float, goal: str, max_ratio: float) -> Figure:
+    return Figure(
+        name, f"{measured / floor:.2f} × ({measured:.0f} of {floor:.0f} ms)", goal, measured <= max_ratio * floor
+    )

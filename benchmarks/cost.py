@@ -1,4 +1,4 @@
-"""The cloud bill of three invented workloads with `choose: cheapest`, as a multiple of a lower bound."""
+"""Measures the cloud bill of three synthetic workloads with `choose: cheapest`, as a multiple of a lower bound."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BASELINE = next(type_ for type_ in TYPES if type_.name == "m6i.4xlarge")
 
 
 def measure(seeds: int = SEEDS) -> Iterator[Figure]:
-    """The goals are for a mean, so they are not judged on fewer than `SEEDS` seeds."""
+    """The goals apply to the mean, so they are only checked with at least `SEEDS` seeds."""
     for workload, goal in GOALS:
         samples = {seed: workload(Random(seed)) for seed in range(1, seeds + 1)}
         bounds = [lower_bound(jobs, TYPES) for jobs in samples.values()]

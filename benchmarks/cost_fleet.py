@@ -53,7 +53,7 @@ class Outcome(NamedTuple):
 def run(jobs: Sequence[Job], types: Sequence[InstanceType], seed: int) -> Outcome:
     """Run `jobs`, in order of submission, until all have completed and all instances are terminated.
 
-    Idle time is skipped: nodes need no heartbeats, and the server polls hourly. Writes and timers wake it as usual.
+    Idle time is skipped: nodes send no heartbeats, and the server polls hourly. Writes and timers work as usual.
     """
     with (
         patch.object(passes, "POLL_SECONDS", HOUR),
@@ -96,7 +96,7 @@ class Fleet:
         return self.completed == len(self.jobs) and len(self.rentals) == len(self.cloud.made)
 
     def unfinished(self) -> Iterator[str]:
-        """Describes what the run is still waiting for."""
+        """Describe what the run is still waiting for."""
         yield f"{self.completed} of {len(self.jobs)} jobs completed, {len(self.cloud.standing)} instances running"
         with self.store.read() as tx:
             for job in resources.list_all(tx, "job"):
@@ -114,7 +114,7 @@ class Fleet:
     def _start_server(self) -> None:
         cloud = SimulatedCloud(self.cloud, region=REGION)
         driver = MachineDriver(cloud, self._environment, fleet="benchmark", join_token=_join_token)
-        # Controllers cache by uid, and runs with the same seed draw the same uids.
+        # Controllers cache by uid, and runs with the same seed generate the same uids.
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}
         Manager(
             self.store,
@@ -133,25 +133,27 @@ class Fleet:
 
     def _boot(self, instance_id: str) -> None:
         self.scheduler.sleep(BOOT_SECONDS)
-        made = self.cloud.made[instance_id]
-        self._agents[instance_id] = Agent(self, made)
+        instance = self.cloud.made[instance_id]
+        self._agents[instance_id] = Agent(self, instance)
         self._agents[instance_id].connect()
 
     def _terminated(self, instance_id: str) -> None:
-        made = self.cloud.made[instance_id]
-        if not made.ended:
-            self.rentals.append(Rental(self.types[made.request.instance_type], made.launched_at, self.scheduler.now))
+        instance = self.cloud.made[instance_id]
+        if not instance.ended:
+            self.rentals.append(
+                Rental(self.types[instance.request.instance_type], instance.launched_at, self.scheduler.now)
+            )
             self.scheduler.spawn("shutdown", self._agents.pop(instance_id).disconnect)
 
 
 class Agent:
     """The agent of one instance, and its stream. It starts jobs immediately, and fails the run if they do not fit."""
 
-    def __init__(self, fleet: Fleet, made: Made) -> None:
+    def __init__(self, fleet: Fleet, instance: Made) -> None:
         self._fleet = fleet
-        self._node = made.request.node
-        self._token = _join_token(made.tags[EFFECT_TAG])
-        self._type = fleet.types[made.request.instance_type]
+        self._node = instance.request.node
+        self._token = _join_token(instance.tags[EFFECT_TAG])
+        self._type = fleet.types[instance.request.instance_type]
         self._running: dict[str, Job] = {}
         self._sequence = count(1)
 

@@ -1,4 +1,4 @@
-"""The invented workloads of the cost benchmark, each a function of a seeded generator."""
+"""Synthetic workloads for the cost benchmark, each generated from a seeded random source."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reconcile cycles from wake to settle, compared with single commits and with DBOS."""
+"""Measures reconcile cycles from enqueue to settle, compared with single commits and with DBOS."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rmctl.store.store import Store, notes_of
 
 ROUNDS = 5
 KEYS = 300
-"""Cycles in a round, each with its own key."""
+"""Cycles per round. Each cycle uses a different key."""
 WORKERS = 32
 DBOS_CYCLES = 200
 DBOS_FLOOR = "114 to 428/s elsewhere"
@@ -59,7 +59,7 @@ class Instant:
 
 
 class Cycles:
-    """A manager that reconciles woken keys, at most `flight` at a time."""
+    """A manager that reconciles enqueued keys, with at most `flight` in flight."""
 
     def __init__(self, folder: Path, flight: int, keys: int) -> None:
         environment = Threads()
@@ -98,8 +98,10 @@ class Cycles:
         self._manager.stop()
         self.store.close()
 
-    def _count_settled(self, notes: Any) -> None:
-        settled = sum(note.resource.status.node_count for note in notes_of(notes, ResourceWritten))
+    def _count_settled(self, notifications: Any) -> None:
+        settled = sum(
+            notification.resource.status.node_count for notification in notes_of(notifications, ResourceWritten)
+        )
         if settled:
             self._in_progress -= settled
             self._done.set()
@@ -107,15 +109,15 @@ class Cycles:
 
 def measure() -> Iterator[Figure]:
     best = 0.0
-    for flight, share, most in ((10, 0.8, 0.5), (100, 2.0, None)):
-        figure, cycles = _against_commits(flight, share, most)
+    for flight, min_ratio, max_commits in ((10, 0.8, 0.5), (100, 2.0, None)):
+        figure, cycles = _against_commits(flight, min_ratio, max_commits)
         best = max(best, cycles)
         yield figure
     yield _against_floor()
     yield _against_dbos()
 
 
-def _against_commits(flight: int, share: float, most: float | None) -> tuple[Figure, float]:
+def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[Figure, float]:
     with tempfile.TemporaryDirectory() as folder:
         raw = raw_store(Path(folder))
         cycles = Cycles(Path(folder) / "data", flight, KEYS * ROUNDS)
@@ -124,9 +126,9 @@ def _against_commits(flight: int, share: float, most: float | None) -> tuple[Fig
         commits = (cycles.store.writer.commits - before) / (KEYS * ROUNDS)
         cycles.stop()
         raw.close()
-    ok = rate / ceiling >= share and (most is None or commits <= most)
-    goal = f"≥ {share} × one commit" + (f", ≤ {most} commits a key" if most else "")
-    text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits a key"
+    ok = rate / ceiling >= min_ratio and (max_commits is None or commits <= max_commits)
+    goal = f"≥ {min_ratio} × one commit" + (f", ≤ {max_commits} commits per key" if max_commits else "")
+    text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits per key"
     return Figure(f"cycle: {flight} in flight", text, goal, ok), rate
 
 
@@ -143,12 +145,12 @@ def _against_dbos() -> Figure:
         cycles = Cycles(Path(folder) / "data", 100, KEYS * 3)
         if isinstance(dbos, Peer):
             theirs, ours = interleaved(3, lambda: dbos.work(DBOS_CYCLES), cycles.run)
-            figure = f"{ours / theirs:.1f} × DBOS {dbos.version} ({theirs:.0f}/s)"
+            text = f"{ours / theirs:.1f} × DBOS {dbos.version} ({theirs:.0f}/s)"
         else:
             (ours,) = interleaved(3, cycles.run)
-            theirs, figure = None, f"{ours:.0f}/s; DBOS {DBOS_FLOOR}: {dbos}"
+            theirs, text = None, f"{ours:.0f}/s; DBOS {DBOS_FLOOR}: {dbos}"
         cycles.stop()
-    return Figure("cycle: against DBOS", figure, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
+    return Figure("cycle: against DBOS", text, "≥ 10 ×", None if theirs is None else ours / theirs >= 10)
 
 
 def _ref(number: int) -> Ref:

@@ -1,4 +1,4 @@
-"""GPU placement on 10,000 nodes with eight GPUs each, compared with the full plan."""
+"""Measures GPU placement on 10,000 nodes with eight GPUs each, compared with the full plan."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ KINDS = (
 
 
 def a_node(name: str, random: Random) -> NodeView:
-    """A node with eight equal GPUs. NVLink joins all eight H100, groups of four A100, and no L4."""
+    """Build a node with eight identical GPUs. NVLink connects all eight H100s, A100s in groups of four, and no L4s."""
     kind = random.randrange(3)
     model, vram = MODELS[kind]
-    atoms = [
+    gpus = [
         Atom(f"{name}-{at}", "gpu", (("gpuModel", model), ("vramGiB", vram)), at // 4, position=at)
         for at in range(CARDS)
     ]
     links = {
-        (atoms[a].id, atoms[b].id): "NV4" if kind == 0 or (kind == 1 and a // 4 == b // 4) else "PHB"
+        (gpus[a].id, gpus[b].id): "NV4" if kind == 0 or (kind == 1 and a // 4 == b // 4) else "PHB"
         for a in range(CARDS)
         for b in range(a + 1, CARDS)
     }
@@ -57,7 +57,7 @@ def a_node(name: str, random: Random) -> NodeView:
         tier="local",
         zone=random.choice("abc"),
         capacity=capacity,
-        board=node_devices(atoms, links),
+        board=node_devices(gpus, links),
     )
 
 
@@ -67,9 +67,9 @@ def a_fleet(random: Random) -> FleetView:
         name = f"n{number:05}"
         fleet.put_node(a_node(name, random))
         for slot in range(random.randrange(5)):
-            cards = random.sample(range(CARDS), random.choice((1, 1, 2)))
+            gpus = random.sample(range(CARDS), random.choice((1, 1, 2)))
             amounts = Amounts(random.choice((1000, 2000, 4000)), 0, 1024)
-            devices = tuple((f"{name}-{card}", 1000) for card in cards)
+            devices = tuple((f"{name}-{card}", 1000) for card in gpus)
             fleet.put_claim(
                 Claim(f"{name}/{slot}", name, f"default/o{number}.primary.{slot}", amounts, devices=devices)
             )
@@ -77,57 +77,60 @@ def a_fleet(random: Random) -> FleetView:
 
 
 def a_request(number: int, count: int, selector: str, topology: str, **window: float) -> Request:
-    ask = Ask("gpu", count, selector=parse_devices(selector), topology=topology)  # type: ignore[arg-type]
+    device_request = Ask("gpu", count, selector=parse_devices(selector), topology=topology)  # type: ignore[arg-type]
     return Request(
         owner=f"default/q{number}.primary.e", pool="main", bundle=f"q{number}", role="primary", job="e",
-        amounts=Amounts(4000, 0, 2048), devices=(ask,), **window,
+        amounts=Amounts(4000, 0, 2048), devices=(device_request,), **window,
     )  # fmt: skip
 
 
 def timed(request: Request, fleet: FleetView, planner: Callable[..., object]) -> tuple[float, object]:
     began = thread_time()
-    done = planner(request, fleet, POLICY)
-    return thread_time() - began, done.answer  # type: ignore[attr-defined]
+    placement = planner(request, fleet, POLICY)
+    return thread_time() - began, placement.answer  # type: ignore[attr-defined]
 
 
 def measure() -> list[Figure]:
-    """Place jobs that stay, and compare some of the answers with the full plan."""
+    """Place long-running jobs, and check a sample of the results against the full plan."""
     fleet = a_fleet(Random(5))
-    quick: list[float] = []
-    slow: list[float] = []
-    wrong = 0
+    index_seconds: list[float] = []
+    plan_seconds: list[float] = []
+    mismatches = 0
     for number in range(ROUNDS):
         request = a_request(number, *KINDS[number % len(KINDS)])
-        seconds, answer = timed(request, fleet, place)
-        quick.append(seconds)
+        seconds, result = timed(request, fleet, place)
+        index_seconds.append(seconds)
         if number % (ROUNDS // JUDGED) == 0:
             seconds, planned = timed(request, fleet, plan)
-            slow.append(seconds)
-            wrong += planned != answer
-        if isinstance(answer, Placed):
-            fleet.put_claim(claim_for(request, answer.node, f"new/{number}", answer.devices))
-    placed = median(quick[WARM_UP:])
+            plan_seconds.append(seconds)
+            mismatches += planned != result
+        if isinstance(result, Placed):
+            fleet.put_claim(claim_for(request, result.node, f"new/{number}", result.devices))
+    placed = median(index_seconds[WARM_UP:])
     failed, same = refused(fleet)
     window, slowest, no_window, windows_right = windows(fleet)
-    wrong += (not same) + (not windows_right)
+    mismatches += (not same) + (not windows_right)
     return [
         Figure(
-            "gpu: placed", f"{placed * 1e6:.0f} µs, full plan {median(slow) * 1e3:.0f} ms", "≤ 150 µs", placed <= 150e-6
+            "gpu: placed",
+            f"{placed * 1e6:.0f} µs, full plan {median(plan_seconds) * 1e3:.0f} ms",
+            "≤ 150 µs",
+            placed <= 150e-6,
         ),
-        Figure("gpu: nowhere, reasons", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
+        Figure("gpu: unschedulable", f"{failed * 1e6:.0f} µs", "≤ 500 µs", failed <= 500e-6),
         Figure(
             "gpu: any future window",
-            f"{window * 1e6:.0f} µs, the slowest tenth from {slowest * 1e6:.0f}",
+            f"{window * 1e6:.0f} µs, p90 {slowest * 1e6:.0f} µs",
             "≤ 1000 µs",
             window <= 1e-3,
         ),
-        Figure("gpu: no such window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
-        Figure("gpu: same answer", f"{JUDGED + 2 - wrong} of {JUDGED + 2}", "all", wrong == 0),
+        Figure("gpu: no free window", f"{no_window * 1e6:.0f} µs", "≤ 1000 µs", no_window <= 1e-3),
+        Figure("gpu: same result", f"{JUDGED + 2 - mismatches} of {JUDGED + 2}", "all", mismatches == 0),
     ]
 
 
 def refused(fleet: FleetView) -> tuple[float, bool]:
-    """The median time of a refusal with its reasons, and whether the full plan gives the same answer."""
+    """Return the median time to explain an unschedulable request, and whether the full plan agrees."""
     seconds = []
     for number in range(ROUNDS // 4):
         request = a_request(number, 8, "gpuModel = L4", "nvlink-all")
@@ -140,24 +143,26 @@ def refused(fleet: FleetView) -> tuple[float, bool]:
 
 
 def windows(fleet: FleetView) -> tuple[float, float, float, bool]:
-    """The times to place in future windows, a new one for each request, while every node has three future bookings."""
+    """Time placements in future windows. Each request has its own window, and each node has three future bookings."""
     random = Random(7)
     for number in range(NODES):
         name = f"n{number:05}"
         for slot in range(3):
             start = random.uniform(0, 100_000)
-            cards = random.sample(range(CARDS), random.choice((1, 2, 4)))
-            devices = tuple((f"{name}-{card}", 1000) for card in cards)
+            gpus = random.sample(range(CARDS), random.choice((1, 2, 4)))
+            devices = tuple((f"{name}-{card}", 1000) for card in gpus)
             owner = f"default/r{number}-{slot}"
             end = start + random.uniform(1_000, 30_000)
             fleet.put_claim(Claim(f"{name}/r{slot}", name, owner, Amounts(), devices=devices, start=start, end=end))
 
-    def asked(number: int, count: int, selector: str) -> Request:
+    def windowed_request(number: int, count: int, selector: str) -> Request:
         start = random.uniform(0, 90_000)
         return a_request(number, count, selector, "nvlink-all", start=start, end=start + random.uniform(100, 20_000))
 
-    found = [timed(asked(number, 2, "gpuModel = H100"), fleet, place)[0] for number in range(60)][1:]
-    nowhere = [timed(asked(number, 8, "gpuModel = L4"), fleet, place)[0] for number in range(60)][1:]
-    last, none = asked(0, 4, "gpuModel in (H100, A100)"), asked(0, 8, "gpuModel = L4")
-    same = [place(request, fleet, POLICY).answer == plan(request, fleet, POLICY).answer for request in (last, none)]
-    return median(found), percentile(found, 0.9), median(nowhere), all(same)
+    placed = [timed(windowed_request(number, 2, "gpuModel = H100"), fleet, place)[0] for number in range(60)][1:]
+    unschedulable = [timed(windowed_request(number, 8, "gpuModel = L4"), fleet, place)[0] for number in range(60)][1:]
+    fitting, impossible = windowed_request(0, 4, "gpuModel in (H100, A100)"), windowed_request(0, 8, "gpuModel = L4")
+    same = [
+        place(request, fleet, POLICY).answer == plan(request, fleet, POLICY).answer for request in (fitting, impossible)
+    ]
+    return median(placed), percentile(placed, 0.9), median(unschedulable), all(same)

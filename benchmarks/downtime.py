@@ -1,4 +1,4 @@
-"""How long the API is down while a fleet moves from SQLite to PostgreSQL."""
+"""Measures API downtime while a fleet migrates from SQLite to PostgreSQL."""
 
 from __future__ import annotations
 
@@ -22,4 +22,4 @@ def measure(jobs: int = 1000) -> Iterator[Figure]:
         assert fleet.rmctl("server", "stop").code == fleet.rmctl("restore", str(backup), *store).code == 0
         assert "ready" in fleet.server(*store).line
         text = f"{time.monotonic() - began:.1f} s with a backup of {backup.stat().st_size / 1e6:.0f} MB"
-    yield Figure(f"move {jobs} jobs", text, "", None)
+    yield Figure(f"migrate {jobs} jobs", text, "", None)

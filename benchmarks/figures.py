@@ -1,4 +1,4 @@
-"""Results with their goals, and timing of alternating sides for ratios."""
+"""The benchmark result type, and helpers for timing and comparing workloads."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ class Figure(NamedTuple):
 
 
 def rate(work: Callable[[], int]) -> float:
-    """The operations per second of `work`, which returns their number."""
+    """Run `work`, which returns an operation count, and return the operations per second."""
     began = time.perf_counter()
     done = work()
     return done / (time.perf_counter() - began)
 
 
 def busy_seconds(work: Callable[[], object]) -> float:
-    """The processor time of this process during `work`."""
+    """Return the CPU time that this process uses while running `work`."""
     began = time.process_time()
     work()
     return time.process_time() - began
 
 
 def interleaved(rounds: int, *sides: Callable[[], int]) -> list[float]:
-    """The median rate of each side. The sides alternate, so that other load on the machine affects all of them."""
+    """Return the median rate of each side. The sides alternate, so that background load affects them equally."""
     rates: list[list[float]] = [[] for _ in sides]
     for _ in range(rounds):
         for number, side in enumerate(sides):
             rates[number].append(rate(side))
-    return [sorted(found)[len(found) // 2] for found in rates]
+    return [sorted(samples)[len(samples) // 2] for samples in rates]
 
 
 def percentile(values: list[float], share: float) -> float:

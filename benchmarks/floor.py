@@ -1,4 +1,4 @@
-"""The SQL floor: the statements of some work, recorded and run again by bare sqlite3."""
+"""Measures the SQL floor: a workload's statements, recorded and then replayed on plain sqlite3."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from rmctl.store.store import Store
 
 BATCHES = 9
 SETTINGS = ("journal_mode", "synchronous", "foreign_keys", "cell_size_check", "cache_size", "temp_store")
-"""The pragmas that the copy takes from the writer's connection."""
+"""Pragmas copied from the writer's connection to the replay database."""
 Statements = list[tuple[str, Sequence[Any]]]
 
 
 class Floor(NamedTuple):
-    """Units of work a second, and the processor time and the statements of each."""
+    """Units of work per second, with the CPU time and statement count per unit."""
 
     rate: float
     busy_seconds: float
     statements: float
     work_seconds: float
-    """The processor time of a unit with the Python around its statements."""
+    """CPU time per unit, including the Python code around the statements."""
 
 
 class Recorder:
-    """A connection of the driver that notes each statement with its arguments."""
+    """A sqlite3 connection wrapper that records each statement and its arguments."""
 
     def __init__(self, driver: sqlite3.Connection) -> None:
         self._driver = driver
@@ -54,7 +54,7 @@ class Recorder:
 
 @contextmanager
 def recorded(store: Store) -> Iterator[Statements]:
-    """The prepared statements that the writer runs meanwhile."""
+    """Record the prepared statements that the writer executes inside the block."""
     connection = store.writer._connection
     driver = connection.driver
     with store.publishing:
@@ -67,19 +67,19 @@ def recorded(store: Store) -> Iterator[Statements]:
 
 
 def measure_floor(batches: int = BATCHES) -> Floor:
-    """That of a job's way from its bundle to running."""
+    """Measure the floor for taking a job from bundle creation to running."""
     with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder))) as server:
         server.run()
         return floor_of(server.store, server.run, BATCH, batches)
 
 
 def describe_floor(name: str, floor: Floor) -> Figure:
-    text = f"{floor.work_seconds * 1e6:.0f} µs each, {floor.busy_seconds * 1e6:.0f} of them SQL alone"
-    return Figure(f"{name} processor time", f"{text} ({floor.statements:.0f} statements)", "", None)
+    text = f"{floor.work_seconds * 1e6:.0f} µs per unit, {floor.busy_seconds * 1e6:.0f} µs of it in SQL"
+    return Figure(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)", "", None)
 
 
 def floor_of(store: Store, work: Callable[[], object], units: int, batches: int) -> Floor:
-    """The medians of some calls of `work`, each of which handles so many units."""
+    """Return the medians over `batches` calls of `work`, each of which processes `units` units."""
     driver, floors = store.writer._connection.driver, []
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -92,12 +92,12 @@ def floor_of(store: Store, work: Callable[[], object], units: int, batches: int)
             before = driver.total_changes
         for _ in range(batches):
             with recorded(store) as statements:
-                whole = busy_seconds(work)
+                total = busy_seconds(work)
             began = time.perf_counter()
             sql = busy_seconds(partial(_replay, copy, statements))
             rate = units / (time.perf_counter() - began)
-            floors.append(Floor(rate, sql / units, len(statements) / units, whole / units))
-        assert copy.total_changes == driver.total_changes - before, "the copy has not changed like the store"
+            floors.append(Floor(rate, sql / units, len(statements) / units, total / units))
+        assert copy.total_changes == driver.total_changes - before, "the replay diverged from the store"
     return Floor(*map(median, zip(*floors, strict=True)))
 
 

@@ -1,4 +1,4 @@
-"""The work of three simulated servers for each node and each job, as counts, in a fleet and in ten times that fleet."""
+"""Counts the work that three simulated servers do per node and per job, at two fleet sizes a factor of ten apart."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ SETTLE_SECONDS = 30
 
 def measure(nodes: int = 300) -> Iterator[Figure]:
     for size in (nodes // 10, nodes):
-        world, figures = World(1, PROFILE), list[Figure]()
-        world.play(partial(_story, world, size, figures.append), limit=10**8)
-        yield from figures
+        world, results = World(1, PROFILE), list[Figure]()
+        world.play(partial(_scenario, world, size, results.append), limit=10**8)
+        yield from results
 
 
 def _count_writes(world: World) -> Counter[str]:
     counts, driver = Counter[str](), world.disk.beside.driver
     driver.create_function("tally", 2, lambda name, amount: counts.update({name: amount}))
-    triggers = [("INSERT ON commits", "'bytes of notes', length(NEW.notes)")]
+    triggers = [("INSERT ON commits", "'notification bytes', length(NEW.notes)")]
     for table in (table for table in metadata.sorted_tables if table not in OF_RUNNING_SERVERS):
         triggers += [(f"{verb} ON {table.name}", "'rows', 1") for verb in ("INSERT", "UPDATE", "DELETE")]
     for number, (when, amount) in enumerate(triggers):
@@ -41,24 +41,24 @@ def _count_writes(world: World) -> Counter[str]:
     return counts
 
 
-def _story(world: World, size: int, report: Callable[[Figure], None]) -> None:
+def _scenario(world: World, size: int, report: Callable[[Figure], None]) -> None:
     world.scheduler.sleep(1)
     counts, store = _count_writes(world), world.server.store
 
     def step(name: str, seconds: float, units: int) -> None:
         world.scheduler.sleep(seconds)
         for server in world.cluster.servers:
-            counts["passes"] += server.manager.passes.ran
+            counts["reconciles"] += server.manager.passes.ran
             server.manager.passes.ran = 0
-        text = ", ".join(f"{counts[key] / units:.1f} {key}" for key in ("passes", "rows", "bytes of notes"))
+        text = ", ".join(f"{counts[key] / units:.1f} {key}" for key in ("reconciles", "rows", "notification bytes"))
         report(Figure(f"{size} nodes: {name}", text, "", None))
         counts.clear()
 
     for name in (f"node-{number}" for number in range(size)):
         store.write(lambda tx, name=name: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=1e9))
         world.add(SimAgent(world, name, "zone-a", 0.001))
-    step("a join", SETTLE_SECONDS, size)
+    step("per join", SETTLE_SECONDS, size)
     store.write(lambda tx: [resources.create(tx, Ref("bundle", f"b{n}", "default"), a_bundle()) for n in range(size)])
-    step("a job", SETTLE_SECONDS, size)
+    step("per job", SETTLE_SECONDS, size)
     assert world.counts["starts"] == size
     step("idle minute", 60 * IDLE_MINUTES, size * IDLE_MINUTES)

@@ -1,4 +1,4 @@
-"""Sets up the process of a benchmark."""
+"""Process setup for benchmarks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rmctl.controllers.runtime.environment import settle_in
 
 
 def configure_like_server() -> None:
-    """Configure the interpreter and the log like a server does, but discard the log."""
+    """Configure the interpreter and logging as the server does, but discard the log output."""
     settle_in()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
@@ -20,6 +20,6 @@ def configure_like_server() -> None:
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.JSONRenderer(),
         ],
-        logger_factory=structlog.PrintLoggerFactory(file=open(os.devnull, "w")),  # noqa: PTH123, SIM115 - open to the end
+        logger_factory=structlog.PrintLoggerFactory(file=open(os.devnull, "w")),  # noqa: PTH123, SIM115 - never closed
         cache_logger_on_first_use=True,
     )

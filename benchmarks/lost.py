@@ -1,4 +1,4 @@
-"""The time from the loss of a node until its hundred jobs run on other nodes."""
+"""Measures the time from losing a node until its 100 jobs are running on other nodes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ DISCONNECT = {"silentSeconds": 3, "lostSeconds": 5}
 
 
 def measure() -> Iterator[Figure]:
-    took = [run_apart(_round) for _ in range(ROUNDS)]
-    half, worst = median(took), max(took)
-    text = f"p50 {half:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
-    yield Figure("lost node → elsewhere", text, f"≤ {GOAL_SECONDS:g} s", half <= GOAL_SECONDS)
+    durations = [run_apart(_round) for _ in range(ROUNDS)]
+    p50, worst = median(durations), max(durations)
+    text = f"p50 {p50:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
+    yield Figure("lost node → rescheduled", text, f"≤ {GOAL_SECONDS:g} s", p50 <= GOAL_SECONDS)
 
 
 async def _round() -> float:
-    """The seconds from the time when the node counts as lost until all its jobs run again."""
+    """Return the seconds from the node being declared lost until all of its jobs are running again."""
     async with served(NODES, VCPU, DISCONNECT) as server:
         await server.burst(BUNDLES * JOBS, in_bundle=JOBS)
         return await server.lose_node()

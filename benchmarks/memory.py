@@ -1,4 +1,4 @@
-"""The memory of a server with 10,000 resources, 1,000 of them nodes."""
+"""Measures the memory use of a server with 10,000 resources, including 1,000 nodes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def measure() -> Iterator[Figure]:
         _wait_for_jobs(fleet.folder)
         Client(Address("unix", str(fleet.folder / "rmctl.sock"))).get("/apis/rmctl/v1/jobs")
         used = _resident(server.pid)
-    text = f"{used:.0f} MB, {fresh:.0f} MB when it was ready"
+    text = f"{used:.0f} MB, {fresh:.0f} MB at startup"
     yield Figure("memory: 10,000 resources", text, f"≤ {GOAL_MB} MB", used <= GOAL_MB)
 
 

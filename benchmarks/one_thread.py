@@ -1,4 +1,4 @@
-"""The whole way of a job in one thread, without sockets: the processor time of the store and the controllers."""
+"""Measures the CPU time of the store and controllers by starting jobs in a single thread, without sockets."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ BATCH = 100
 
 
 class Stepped(Threads):
-    """The caller sets the time and does the work of all tasks, in its own order."""
+    """An environment without background tasks: the caller advances the clock and runs each task's work itself."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class Stepped(Threads):
 
 
 class Inbox(NamedTuple):
-    """The stream to a node. All nodes share one list."""
+    """A fake agent stream. All nodes append to the same list."""
 
     node: str
     commands: list[tuple[str, Command]]
@@ -67,7 +67,7 @@ class Inbox(NamedTuple):
 
 
 class OneThread:
-    """A server whose agents answer all orders together. Equal calls run the same statements."""
+    """A server whose agents answer all commands in one batch. It is deterministic down to the SQL statements."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class OneThread:
             self.store,
             FleetDomain(self.fleet, clock),
             clock,
-            {one.kind: one for one in controllers},
+            {controller.kind: controller for controller in controllers},
             together=together,
             gather_seconds=GATHER_SECONDS,
             started_at=clock.time,
@@ -107,12 +107,12 @@ class OneThread:
         self.wait(1.0)
 
     def wait(self, seconds: float) -> None:
-        """Let time pass, and run the passes that are due then."""
+        """Advance the clock, and run the reconciles that become ready."""
         self.clock.time += seconds
         self.store.write(lambda _tx: None)
 
     def run(self, jobs: int = BATCH) -> None:
-        """Create bundles of one job in one write, and bring them to running."""
+        """Create single-job bundles in one write, and drive the jobs to the running phase."""
         self.create(jobs)
         started = self.report()
         assert started == jobs, f"{started} of {jobs} jobs were started"
@@ -124,7 +124,7 @@ class OneThread:
         self._bundles += jobs
 
     def report(self) -> int:
-        """Send the orders, and store the reports of their nodes. Returns their number."""
+        """Send the start commands and store the nodes' reports. Returns the number of reports."""
         self._workers._work()
         reports = []
         for node, command in self._commands:
@@ -149,16 +149,16 @@ class OneThread:
 
 
 class Timed:
-    """A controller that adds up the processor time of its decisions."""
+    """A controller wrapper that accumulates the CPU time spent in `decide`."""
 
     def __init__(self, controller: Any) -> None:
         self.kind, self.observe = controller.kind, controller.observe
         self._decide = controller.decide
         self.seconds = 0.0
 
-    def decide(self, *given: Any) -> Any:
+    def decide(self, *args: Any) -> Any:
         began = time.thread_time()
-        decision = self._decide(*given)
+        decision = self._decide(*args)
         self.seconds += time.thread_time() - began
         return decision
 
@@ -167,11 +167,14 @@ def measure(jobs: int = 1000) -> Iterator[Figure]:
     timed = list(map(Timed, CONTROLLERS))
     with tempfile.TemporaryDirectory() as folder, closing(OneThread(Path(folder), controllers=timed)) as server:
         server.run()
-        before = sum(one.seconds for one in timed)
+        before = sum(controller.seconds for controller in timed)
         batches = [busy_seconds(server.run) for _ in range(0, jobs, BATCH)]
-    each, share = median(batches) / BATCH * 1000, (sum(one.seconds for one in timed) - before) / sum(batches)
-    yield Figure("a job in one thread", f"{each:.2f} ms of processor time, without sockets", "", None)
-    yield Figure("  of that", f"{each * share:.2f} ms in its four pure decisions", "", None)
+    ms_per_job, share = (
+        median(batches) / BATCH * 1000,
+        (sum(controller.seconds for controller in timed) - before) / sum(batches),
+    )
+    yield Figure("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets", "", None)
+    yield Figure("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
 
 
 def _create(tx: Tx, name: str) -> None:

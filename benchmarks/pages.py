@@ -1,4 +1,4 @@
-"""The web pages of a large fleet: time and bytes of each, the first paint in Chromium, and the cost of open pages."""
+"""Measures the web UI on a large fleet: page latency and size, first paint in Chromium, and the cost of open pages."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ VISITS = 5
 OPEN_PAGES = 20
 REFRESH_SECONDS = {"in use": 2, "left open": 10}
 KIB = {"jobs": (40, 5), "nodes": (40, 5), "search": (40, 5)}
-"""The budgets of lists, plain and compressed."""
+"""Size budgets for list pages, as (uncompressed, compressed)."""
 OTHER_KIB = (60, 8)
 QUESTIONS = ("restart", "drain")
-"""They are neither compressed nor refreshed."""
+"""Confirmation pages, which are neither compressed nor refreshed."""
 
 
 class Answer(NamedTuple):
-    """`sent` counts the bytes of headers and body."""
+    """`sent` is the size on the wire in bytes, including headers."""
 
     milliseconds: float
     sent: int
@@ -41,35 +41,35 @@ class Answer(NamedTuple):
 
 
 class Reader:
-    """Asks as a browser does: over loopback, with a session, and with compression."""
+    """An HTTP client that behaves like a browser: it uses loopback, a session cookie and compression."""
 
     def __init__(self, scene: Scene) -> None:
         self._connection = HTTPConnection("127.0.0.1", scene.served.port)
         self._connection.request("GET", f"/ui{scene.login(act=True).removeprefix(scene.home)}")
-        answer = self._connection.getresponse()
-        answer.read()
-        cookie = answer.headers["set-cookie"].partition(";")[0]
+        response = self._connection.getresponse()
+        response.read()
+        cookie = response.headers["set-cookie"].partition(";")[0]
         self._headers = {"Cookie": cookie, "Accept": "text/html", "Accept-Encoding": "gzip"}
 
     def get(self, path: str, tag: str = "") -> Answer:
         began = time.perf_counter()
         self._connection.request("GET", f"/ui{path}", headers={**self._headers, "If-None-Match": tag})
-        answer = self._connection.getresponse()
-        body = answer.read()
-        took = (time.perf_counter() - began) * 1e3
-        assert answer.status in (200, 304), (path, answer.status)
-        head = f"HTTP/1.1 {answer.status} {answer.reason}\n{answer.headers}".replace("\n", "\r\n")
-        plain = gzip.decompress(body) if answer.headers["content-encoding"] else body
-        return Answer(took, len(head) + len(body), len(plain), answer.headers["etag"] or "")
+        response = self._connection.getresponse()
+        body = response.read()
+        elapsed_ms = (time.perf_counter() - began) * 1e3
+        assert response.status in (200, 304), (path, response.status)
+        head = f"HTTP/1.1 {response.status} {response.reason}\n{response.headers}".replace("\n", "\r\n")
+        plain = gzip.decompress(body) if response.headers["content-encoding"] else body
+        return Answer(elapsed_ms, len(head) + len(body), len(plain), response.headers["etag"] or "")
 
     def close(self) -> None:
         self._connection.close()
 
 
 def measure(nodes: int = NODES) -> Iterator[Figure]:
-    for name, most in (("style.css", 16), ("live.js", 6)):
+    for name, max_kib in (("style.css", 16), ("live.js", 6)):
         size = (FOLDER / "static" / name).stat().st_size / 1024
-        yield Figure(f"pages {name}", f"{size:.1f} KiB", f"≤ {most} KiB", size <= most)
+        yield Figure(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
     with a_scene(JOBS, nodes) as scene:
         with closing(Reader(scene)) as reader:
             yield Figure("pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index", "", None)
@@ -82,19 +82,24 @@ def measure(nodes: int = NODES) -> Iterator[Figure]:
 
 
 def _page(scene: Scene, reader: Reader, name: str) -> Figure:
-    """A job changes before each request, so that none is answered from the one before."""
-    answers = []
+    """Time one page. A job is updated before each request, so that no response comes from the cache."""
+    responses = []
     for _ in range(ROUNDS):
         scene.served.store.write(_change)
-        answers.append(reader.get(scene.pages[name]))
-    times = [answer.milliseconds for answer in answers]
-    half, tail, plain, sent = median(times), percentile(times, 0.99), answers[-1].plain / 1024, answers[-1].sent / 1024
-    most_plain, most_sent = KIB.get(name, OTHER_KIB)
+        responses.append(reader.get(scene.pages[name]))
+    times = [response.milliseconds for response in responses]
+    p50, p99, plain, sent = (
+        median(times),
+        percentile(times, 0.99),
+        responses[-1].plain / 1024,
+        responses[-1].sent / 1024,
+    )
+    max_plain, max_sent = KIB.get(name, OTHER_KIB)
     return Figure(
         f"pages {name}",
-        f"p50 {half:.0f} ms, p99 {tail:.0f} ms, {plain:.0f} KiB, {sent:.1f} KiB sent",
-        f"≤ 50 ms, 150 ms, {most_plain} KiB, {most_sent} KiB",
-        half <= 50 and tail <= 150 and plain <= most_plain and sent <= most_sent,
+        f"p50 {p50:.0f} ms, p99 {p99:.0f} ms, {plain:.0f} KiB, {sent:.1f} KiB sent",
+        f"≤ 50 ms, 150 ms, {max_plain} KiB, {max_sent} KiB",
+        p50 <= 50 and p99 <= 150 and plain <= max_plain and sent <= max_sent,
     )
 
 
@@ -104,13 +109,15 @@ def _change(tx: Tx) -> None:
 
 def _refresh(reader: Reader) -> Figure:
     tag = reader.get("/jobs").tag
-    answers = [reader.get("/jobs", tag) for _ in range(ROUNDS)]
-    half, sent = median(one.milliseconds for one in answers), max(one.sent for one in answers)
-    return Figure("pages no news", f"p50 {half:.1f} ms, {sent} bytes", "≤ 5 ms, 300 bytes", half <= 5 and sent <= 300)
+    responses = [reader.get("/jobs", tag) for _ in range(ROUNDS)]
+    p50, sent = median(response.milliseconds for response in responses), max(response.sent for response in responses)
+    return Figure(
+        "pages not modified", f"p50 {p50:.1f} ms, {sent} bytes", "≤ 5 ms, 300 bytes", p50 <= 5 and sent <= 300
+    )
 
 
 def _open_pages(scene: Scene, reader: Reader, state: str) -> Figure:
-    """Different pages, for the time after which each is made anew. This thread is the reader; all others serve."""
+    """Poll distinct pages for one cache lifetime. This thread is the client; all other threads count as the server."""
     live = [path for name, path in scene.pages.items() if name not in (*QUESTIONS, "log")]
     paths = [*live, *(f"/jobs?q={number}" for number in range(OPEN_PAGES - len(live)))]
     tags = {path: reader.get(path).tag for path in paths}
@@ -132,6 +139,6 @@ def _paints(scene: Scene) -> Iterator[Figure]:
                 page.visit(scene.home + scene.pages[name])
                 times.append(page.until("performance.getEntriesByName('first-contentful-paint')[0]?.startTime"))
             loaded = page.evaluate("performance.getEntriesByType('resource').map(one => one.renderBlockingStatus)")
-            half, requests = median(times), 1 + loaded.count("blocking")
-            figure = f"p50 {half:.0f} ms, after {requests} requests"
-            yield Figure(f"pages paint {name}", figure, "≤ 400 ms, 2 requests", half <= 400 and requests <= 2)
+            p50, requests = median(times), 1 + loaded.count("blocking")
+            text = f"p50 {p50:.0f} ms, after {requests} requests"
+            yield Figure(f"pages paint {name}", text, "≤ 400 ms, 2 requests", p50 <= 400 and requests <= 2)

@@ -1,6 +1,6 @@
-"""The workers with huey, DBOS and procrastinate for the suites `queue`, `cycle` and `postgres`.
+"""Workers that run huey, DBOS and procrastinate for the `queue`, `cycle` and `postgres` suites.
 
-They read amounts from stdin and answer with a line when done.
+Each worker reads its arguments from stdin, one request per line, and prints a line when the request completes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Work = Callable[..., int]
 
 
 def huey(folder: Path) -> Work:
-    """Put items into huey's SQLite queue and take them out, with `callers` threads and full durability."""
+    """Enqueue and dequeue items on huey's SQLite queue, with `callers` threads and full durability."""
     from huey.storage import SqliteStorage
 
     storage = SqliteStorage("bench", filename=str(folder / "huey.db"), fsync=True, timeout=60)
@@ -39,7 +39,7 @@ def huey(folder: Path) -> Work:
 
 
 def dbos(folder: Path) -> Work:
-    """Run workflows of one step through a DBOS queue on SQLite."""
+    """Run single-step workflows through a DBOS queue on SQLite."""
     from dbos import DBOS
 
     DBOS(config={"name": "bench", "system_database_url": f"sqlite:///{folder / 'dbos.db'}", "run_admin_server": False})
@@ -64,7 +64,7 @@ def dbos(folder: Path) -> Work:
 
 
 def procrastinate(folder: Path) -> Work:
-    """Defer empty tasks together, and run them 32 at a time. The file `url` names the database."""
+    """Defer a batch of no-op tasks, and run them 32 at a time. The file `url` contains the database URL."""
     from procrastinate import App, PsycopgConnector
 
     app, loop = App(connector=PsycopgConnector(conninfo=(folder / "url").read_text())), asyncio.new_event_loop()

@@ -1,4 +1,4 @@
-"""Other libraries to compare with, each in a process with its own virtual environment.
+"""Runs other libraries for comparison, each in a subprocess that uses a separate virtual environment.
 
 `RMCTL_PEERS` is the path of a Python that has them installed: `pip install huey dbos procrastinate psycopg[binary]`.
 """
@@ -15,7 +15,7 @@ SIDES = Path(__file__).with_name("peer_sides.py")
 
 
 class Peer:
-    """A process with another library. `work` waits until the work is done, and returns its amount."""
+    """A subprocess that runs another library. `work` blocks until it finishes, and returns the operation count."""
 
     def __init__(self, process: subprocess.Popen[str], version: str) -> None:
         self._process = process
@@ -31,20 +31,20 @@ class Peer:
 
 @contextmanager
 def peer(name: str, folder: Path) -> Iterator[Peer | str]:
-    """Start a peer with its files in a folder. Yields the reason if that is not possible."""
+    """Start a peer with its files in the given directory. Yields the reason instead if it cannot be started."""
     python = os.environ.get("RMCTL_PEERS")
     if not python:
         yield "RMCTL_PEERS is not set"
         return
-    line = [python, "-I", str(SIDES), name, str(folder)]
+    argv = [python, "-I", str(SIDES), name, str(folder)]
     process = subprocess.Popen(
-        line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+        argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     )
     assert process.stdin is not None
     assert process.stdout is not None
     try:
         version = process.stdout.readline().strip()
-        yield Peer(process, version) if version else f"it does not start under {python}"
+        yield Peer(process, version) if version else f"failed to start under {python}"
     finally:
         process.stdin.close()
         process.wait()

@@ -1,4 +1,4 @@
-"""Placements through the index, compared with a loop over all nodes, with 10,000 and 100,000 nodes."""
+"""Measures indexed placement against a linear scan, on 10,000 and 100,000 nodes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PORTS = ((), (), ("8101/tcp",))
 
 
 def a_fleet(nodes: int, random: Random) -> FleetView:
-    """Nodes of three sizes in three zones, about half full. A tenth has an encoder, a few are cordoned."""
+    """Build a half-full fleet with three node sizes and three zones. 10% of nodes have an encoder; 2% are cordoned."""
     fleet = FleetView()
     for number in range(nodes):
         name = f"node-{number:06}"
@@ -52,9 +52,12 @@ def a_fleet(nodes: int, random: Random) -> FleetView:
         )
         claims = {}
         for slot in range(random.randrange(vcpu // 1500)):
-            vcpu_asked, memory_asked = random.choice(SIZES[:3])
+            requested_vcpu, requested_memory = random.choice(SIZES[:3])
             claim = Claim(
-                f"{name}/{slot}", name, f"default/old-{number}.primary.{slot}", Amounts(vcpu_asked, 0, memory_asked)
+                f"{name}/{slot}",
+                name,
+                f"default/old-{number}.primary.{slot}",
+                Amounts(requested_vcpu, 0, requested_memory),
             )
             claims[claim.allocation] = claim
         fleet.put_node(node)
@@ -64,7 +67,7 @@ def a_fleet(nodes: int, random: Random) -> FleetView:
 
 
 def requests(random: Random) -> Iterator[Request]:
-    """An endless series of requests with twenty different sets of requirements."""
+    """Yield requests forever, cycling through twenty different sets of requirements."""
     kinds = [
         (size, random.choice(LABELS), random.choice(PORTS), random.random() < 0.2) for size in SIZES for _ in range(4)
     ]
@@ -82,24 +85,28 @@ def requests(random: Random) -> Iterator[Request]:
 
 
 def brute_force(request: Request, members: Mapping[str, NodeView]) -> str | None:
-    """Place with a loop over all nodes, and only the rules that matter for this fleet."""
-    asked, ports, best = request.amounts, frozenset(request.ports), None
+    """Place a request by scanning every node, applying only the rules that matter for this fleet."""
+    requested, ports, best = request.amounts, frozenset(request.ports), None
     for node in members.values():
         if node.no_schedule or any(node.label(key) is None for key in request.labels):
             continue
         used, capacity = node.used, node.capacity
-        if used[0] + asked[0] > capacity[0] or used[1] + asked[1] > capacity[1] or used[2] + asked[2] > capacity[2]:
+        if (
+            used[0] + requested[0] > capacity[0]
+            or used[1] + requested[1] > capacity[1]
+            or used[2] + requested[2] > capacity[2]
+        ):
             continue
         if ports and not ports.isdisjoint(node.taken_ports):
             continue
-        key = (-fullness(asked, used, capacity), node.name)
+        key = (-fullness(requested, used, capacity), node.name)
         if best is None or key < best:
             best = key
     return None if best is None else best[1]
 
 
 class Run(NamedTuple):
-    """CPU seconds: the medians of the loop, of the index and of a write, and the 99th percentile of the index."""
+    """CPU seconds: the medians for the scan, the index and a write, and the 99th percentile for the index."""
 
     loop: float
     index: float
@@ -109,27 +116,27 @@ class Run(NamedTuple):
     wrong: int
 
 
-def run(nodes: int, placements: int, judged: int) -> Run:
-    """Jobs come and stay for a while; now and then the loop is asked the same."""
+def run(nodes: int, placements: int, checks: int) -> Run:
+    """Place and remove jobs, periodically checking the index's choice against the linear scan."""
     random = Random(nodes)
     fleet, source = a_fleet(nodes, random), requests(random)
     members = fleet.index("main").members
-    quick: list[float] = []
-    slow: list[float] = []
+    index_seconds: list[float] = []
+    scan_seconds: list[float] = []
     writes: list[float] = []
     live: list[str] = []
-    wrong = 0
+    mismatches = 0
     for number in range(placements):
         request = next(source)
         began = thread_time()
-        answer = place(request, fleet, POLICY).answer
-        quick.append(thread_time() - began)
-        node = answer.node if isinstance(answer, Placed) else None
-        if number % (placements // judged) == 0:
+        result = place(request, fleet, POLICY).answer
+        index_seconds.append(thread_time() - began)
+        node = result.node if isinstance(result, Placed) else None
+        if number % (placements // checks) == 0:
             began = thread_time()
-            found = brute_force(request, members)
-            slow.append(thread_time() - began)
-            wrong += found != node
+            expected = brute_force(request, members)
+            scan_seconds.append(thread_time() - began)
+            mismatches += expected != node
         if node is not None:
             claim = claim_for(request, node, f"new/{number}")
             live.append(claim.allocation)
@@ -138,46 +145,50 @@ def run(nodes: int, placements: int, judged: int) -> Run:
             writes.append(thread_time() - began)
         if len(live) > 400:
             fleet.drop_claim(live.pop(random.randrange(len(live))))
-    settled = quick[WARM_UP:]
-    return Run(median(slow), median(settled), percentile(settled, 0.99), median(writes), len(slow), wrong)
+    settled = index_seconds[WARM_UP:]
+    return Run(
+        median(scan_seconds), median(settled), percentile(settled, 0.99), median(writes), len(scan_seconds), mismatches
+    )
 
 
 def refused(nodes: int) -> tuple[float, bool]:
-    """The median time of a refusal after a write, and whether the full plan gives the same answer."""
+    """Return the median time to explain an unschedulable request after a write, and whether the full plan agrees."""
     random = Random(nodes)
     fleet = a_fleet(nodes, random)
-    asked = replace(next(requests(random)), amounts=Amounts(20_000, 0, 1024), labels={"rmctl/cap.nvenc": "*"})
+    request = replace(next(requests(random)), amounts=Amounts(20_000, 0, 1024), labels={"rmctl/cap.nvenc": "*"})
     seconds = []
     for number in range(400):
         fleet.put_claim(Claim("moving", f"node-{number:06}", "default/moving", Amounts(100, 0, 64)))
         began = thread_time()
-        answered = place(asked, fleet, POLICY)
+        placement = place(request, fleet, POLICY)
         seconds.append(thread_time() - began)
-    return median(seconds), answered.answer == plan(asked, fleet, POLICY).answer
+    return median(seconds), placement.answer == plan(request, fleet, POLICY).answer
 
 
 def measure() -> list[Figure]:
-    """The loop and the index alternate on the same fleet.
+    """Alternate between the linear scan and the index on the same fleet.
 
-    The loop evicts the CPU caches. It runs so rarely that this does not affect the 99th percentile of the index.
+    The scan evicts the CPU caches, but runs too rarely to affect the index's 99th percentile.
     """
     small, large = run(10_000, 6_000, 20), run(100_000, 4_000, 10)
     growth = large.index / small.index
-    nowhere, same = refused(10_000)
-    wrong, judged = small.wrong + large.wrong + (not same), small.judged + large.judged
+    unschedulable, same = refused(10_000)
+    mismatches, checks = small.wrong + large.wrong + (not same), small.judged + large.judged
     return [
         against_loop("placement: 10,000 nodes", small, 100),
         against_loop("placement: 100,000 nodes", large, 1000),
         Figure("placement: 10,000 p99", f"{small.p99 * 1e6:.0f} µs", "≤ 100 µs", small.p99 <= 100e-6),
         Figure("placement: 100,000 p99", f"{large.p99 * 1e6:.0f} µs", "-", None),
         Figure("placement: growth", f"{growth:.2f} × from 10,000 to 100,000", "≤ 2 ×", growth <= 2),
-        Figure("placement: nowhere, reasons", f"{nowhere * 1e6:.0f} µs at 10,000", "≤ 500 µs", nowhere <= 500e-6),
-        Figure("placement: write to the view", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
-        Figure("placement: same answer", f"{judged + 1 - wrong} of {judged + 1}", "all", wrong == 0),
+        Figure(
+            "placement: unschedulable", f"{unschedulable * 1e6:.0f} µs at 10,000", "≤ 500 µs", unschedulable <= 500e-6
+        ),
+        Figure("placement: view update", f"{small.write * 1e6:.0f} and {large.write * 1e6:.0f} µs", "-", None),
+        Figure("placement: same result", f"{checks + 1 - mismatches} of {checks + 1}", "all", mismatches == 0),
     ]
 
 
-def against_loop(name: str, found: Run, goal: float) -> Figure:
-    ratio = found.loop / found.index
-    text = f"{ratio:.0f} × the loop: {found.index * 1e6:.0f} µs, {found.loop * 1e3:.1f} ms"
-    return Figure(name, text, f"≥ {goal:.0f} × the loop", ratio >= goal)
+def against_loop(name: str, timings: Run, goal: float) -> Figure:
+    ratio = timings.loop / timings.index
+    text = f"{ratio:.0f} × the scan: {timings.index * 1e6:.0f} µs, {timings.loop * 1e3:.1f} ms"
+    return Figure(name, text, f"≥ {goal:.0f} × the scan", ratio >= goal)

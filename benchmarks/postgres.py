@@ -1,4 +1,4 @@
-"""The store on PostgreSQL, with one server and with three, beside SQLite, the bare driver and procrastinate."""
+"""Measures the PostgreSQL store with one and three servers, against SQLite, plain psycopg and procrastinate."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from tests.support import postgres
 ROUNDS = 5
 CALLERS = 16
 WRITES = 100
-"""Of each caller in a round."""
+"""Writes per caller per round."""
 CYCLES = 300
-"""Of all servers in a round."""
+"""Cycles per round, across all servers."""
 UPSERT = "INSERT INTO meta VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
 
 
@@ -46,8 +46,8 @@ class Reconciler:
         environment, membership = Threads(), None
         self.store = postgres.open_store(url, folder, environment) if url else Store.open(folder, environment, WATCHES)
         if isinstance(self.store, SharedStore):
-            own = Server(self.store.server, folder.name, "", "", environment.now())
-            membership = Membership(self.store, environment, own)
+            server = Server(self.store.server, folder.name, "", "", environment.now())
+            membership = Membership(self.store, environment, server)
         self._names = (f"{folder.name}-{number}" for number in itertools.count())
         self._open: set[str] = set()
         self._done = environment.signal()
@@ -55,12 +55,16 @@ class Reconciler:
         kinds = {"pool": OneEffect()}
         Manager(self.store, environment, kinds, [Instant()], effect_workers=32, membership=membership).start()
 
-    def _count(self, notes: list[object]) -> None:
-        self._open -= {one.resource.name for one in notes_of(notes, ResourceWritten) if one.resource.status.node_count}
+    def _count(self, notifications: list[object]) -> None:
+        self._open -= {
+            write.resource.name
+            for write in notes_of(notifications, ResourceWritten)
+            if write.resource.status.node_count
+        }
         self._done.set()
 
     def run(self, cycles: int) -> int:
-        """Create resources, and wait until each is ready: two passes and an effect, by whichever server."""
+        """Create resources and wait until all are ready. Each takes two reconciles and one effect, on any server."""
         names = list(itertools.islice(self._names, cycles))
         self._open.update(names)
         self.store.write(lambda tx: [resources.create(tx, Ref("pool", name), DOCUMENT) for name in names])
@@ -78,13 +82,13 @@ def _run(url: str, folder: Path, cycles: int) -> int:
 
 
 def _servers(stack: ExitStack, url: str, folder: Path, count: int) -> Callable[[], int]:
-    """Start a process for each server. Returns a round of all together."""
+    """Start one process per server. Returns a function that runs a round on all of them concurrently."""
     start = partial(ProcessPoolExecutor, 1, get_context("spawn"), configure_like_server)
     processes = {folder / f"s{number}": stack.enter_context(start()) for number in range(count)}
 
     def work() -> int:
-        rounds = [process.submit(_run, url, own, CYCLES // count) for own, process in processes.items()]
-        return sum(one.result() for one in rounds)
+        rounds = [process.submit(_run, url, directory, CYCLES // count) for directory, process in processes.items()]
+        return sum(future.result() for future in rounds)
 
     work()
     return work

@@ -1,4 +1,4 @@
-"""The rate of the work queue, compared with huey, and with a long backlog."""
+"""Measures work queue throughput, compared with huey and under a long backlog."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from rmctl.store.store import Store, notes_of
 
 ROUNDS = 5
 CALLERS = ((1, 200, 0.6), (8, 100, 4.0), (64, 40, 12.0))
-"""Number of callers, items of each caller in a round, and the goal."""
+"""(callers, items per caller per round, goal)."""
 BACKLOG = 100_000
 SHORT = 1_000
 FILL = 5_000
@@ -32,7 +32,7 @@ FILL = 5_000
 class Items:
     """The work queue of a store. Each item takes two durable writes: one to enqueue it, one to settle it.
 
-    Like the keys of custom kinds in a server, items are leased by a commit hook in a transaction that enqueues some.
+    A commit hook leases items in each transaction that enqueues some, as the server does for custom kinds.
     """
 
     def __init__(self, folder: Path, backlog: int = 0) -> None:
@@ -53,8 +53,8 @@ class Items:
             thread.join()
         return callers * items
 
-    def applies(self, notes: Sequence[object]) -> bool:
-        self._put = sum(1 for _ in notes_of(notes, KeyDue))
+    def applies(self, notifications: Sequence[object]) -> bool:
+        self._put = sum(1 for _ in notes_of(notifications, KeyDue))
         return self._put > 0
 
     def run(self, tx: Tx) -> tuple[queue.Claim, ...]:
@@ -75,25 +75,27 @@ class Items:
 def measure() -> Iterator[Figure]:
     with tempfile.TemporaryDirectory() as folder, peer("huey", Path(folder)) as huey:
         items = Items(Path(folder) / "data")
-        for callers, each, share in CALLERS:
-            yield _against(huey, items, callers, each, share)
-        callers, each, _ = CALLERS[-1]
-        yield describe_floor("queue", floor_of(items.store, partial(items.work, callers, each), callers * each, ROUNDS))
+        for callers, per_caller, min_ratio in CALLERS:
+            yield _against(huey, items, callers, per_caller, min_ratio)
+        callers, per_caller, _ = CALLERS[-1]
+        yield describe_floor(
+            "queue", floor_of(items.store, partial(items.work, callers, per_caller), callers * per_caller, ROUNDS)
+        )
         items.store.close()
     yield _against_backlog()
 
 
-def _against(huey: Peer | str, items: Items, callers: int, each: int, share: float) -> Figure:
-    name, goal = f"queue: {callers} caller{'s' * (callers > 1)}", f"≥ {share} × huey"
+def _against(huey: Peer | str, items: Items, callers: int, per_caller: int, min_ratio: float) -> Figure:
+    name, goal = f"queue: {callers} caller{'s' * (callers > 1)}", f"≥ {min_ratio} × huey"
     if isinstance(huey, str):
-        (ours,) = interleaved(ROUNDS, lambda: items.work(callers, each))
+        (ours,) = interleaved(ROUNDS, lambda: items.work(callers, per_caller))
         return Figure(name, f"{ours:.0f}/s; no huey: {huey}", goal, None)
-    theirs, ours = interleaved(ROUNDS, lambda: huey.work(callers, each), lambda: items.work(callers, each))
-    return Figure(name, f"{ours / theirs:.2f} × huey {huey.version} ({theirs:.0f}/s)", goal, ours >= share * theirs)
+    theirs, ours = interleaved(ROUNDS, lambda: huey.work(callers, per_caller), lambda: items.work(callers, per_caller))
+    return Figure(name, f"{ours / theirs:.2f} × huey {huey.version} ({theirs:.0f}/s)", goal, ours >= min_ratio * theirs)
 
 
 def _against_backlog() -> Figure:
-    """The rate of eight callers with a long backlog, compared with a short one."""
+    """Compare the throughput of eight callers under a long backlog and a short one."""
     with tempfile.TemporaryDirectory() as folder:
         short, long = Items(Path(folder) / "short", SHORT), Items(Path(folder) / "long", BACKLOG)
         sides: list[Callable[[], int]] = [partial(side.work, 8, 40) for side in (short, long)]

@@ -1,4 +1,4 @@
-"""The baseline of ratios: Python's sqlite3, one durable write at a time."""
+"""The baseline for comparisons: plain sqlite3, with one durable write at a time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def raw_store(folder: Path) -> sqlite3.Connection:
 
 
 def raw_writes(raw: sqlite3.Connection, writes: int = BATCH) -> Callable[[], int]:
-    """Update the row, with one transaction for each write."""
+    """Return a workload that updates the row, using one transaction per write."""
 
     def work() -> int:
         for _ in range(writes):

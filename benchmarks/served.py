@@ -1,4 +1,4 @@
-"""A server process with agents that answer at once, and measurements of it from the outside."""
+"""Runs a server process with fake agents that respond immediately, and measures it from the outside."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.support.fleet import Fleet, a_fleet
 
 T = TypeVar("T")
 SHARE = 0.1
-"""The vCPU of a job."""
+"""vCPUs requested per job."""
 LONGEST_SECONDS = 600.0
 LOOK_SECONDS = 0.02
 SETTLE_SECONDS = 1.0
@@ -48,21 +48,21 @@ JOB_CHANGES = """
 
 
 class Burst(NamedTuple):
-    """Jobs a second, counted from the creation of the first bundle, and the server's processor time for each."""
+    """Jobs per second, measured from the creation of the first bundle, and the server's CPU time per job."""
 
     placed: float
     running: float
     busy_seconds: float
     loop_seconds: float
-    """The part of it in the thread of the event loop."""
+    """CPU time per job on the event loop thread."""
     kernel_seconds: float
-    """The part of it in the kernel, of all threads."""
+    """CPU time per job in the kernel, across all threads."""
     first_seconds: float
-    """Until the first job ran."""
+    """Time until the first job was running."""
 
 
 class Restart(NamedTuple):
-    """Seconds from the start of the new process, and its processor time until all agents were back."""
+    """Seconds since the new process started, and its CPU time until all agents had reconnected."""
 
     ready: float
     adopted: float
@@ -70,7 +70,7 @@ class Restart(NamedTuple):
 
 
 class Served:
-    """Reads the server's database through a connection of its own, so that it sees only durable writes."""
+    """A server under test, observed through a separate database connection that sees only durable writes."""
 
     def __init__(self, fleet: Fleet, pid: int, workers: Workers, database: sqlite3.Connection) -> None:
         self._fleet = fleet
@@ -85,7 +85,7 @@ class Served:
             await self.rmctl("apply", "-f", "-", stdin=manifest)
 
     async def burst(self, jobs: int, in_bundle: int = 1) -> Burst:
-        """Apply bundles with so many jobs in all, and wait until they run."""
+        """Apply bundles with a total of `jobs` jobs, and wait until they are running."""
         spec = _bundle(in_bundle)
         items = [document("bundle", f"b{self.jobs + number}", spec) for number in range(0, jobs, in_bundle)]
         self.jobs += jobs
@@ -97,40 +97,40 @@ class Served:
             while (began := self._value(first, revision)) is None:  # noqa: ASYNC110 - another process writes
                 await asyncio.sleep(LOOK_SECONDS)
             first_ran, placed, running = await self._follow(revision, jobs)
-            await self._until_none_is_due()
-        each = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
+            await self._wait_for_empty_queue()
+        per_job = [(now - then) / jobs for now, then in zip(self._times(), before, strict=True)]
         await self.settle()
-        return Burst(jobs / (placed - began), jobs / (running - began), *each, first_ran - began)
+        return Burst(jobs / (placed - began), jobs / (running - began), *per_job, first_ran - began)
 
     async def add_backlog(self, jobs: int, first: int = 0) -> None:
-        """Apply bundles for which the nodes have no room."""
+        """Apply bundles that do not fit on any node."""
         await self.apply([document("bundle", f"waiting{first + number}", _bundle(1)) for number in range(jobs)])
         await self.settle()
 
-    async def rmctl(self, *words: str, stdin: str = "") -> None:
-        ran = await asyncio.to_thread(self._fleet.rmctl, *words, stdin=stdin)
-        assert ran.code == 0, ran.err
+    async def rmctl(self, *args: str, stdin: str = "") -> None:
+        result = await asyncio.to_thread(self._fleet.rmctl, *args, stdin=stdin)
+        assert result.code == 0, result.err
 
-    async def make_room(self, jobs: int, *words: str) -> tuple[float, float]:
-        """Run a command that makes room for so many waiting jobs.
+    async def make_room(self, jobs: int, *args: str) -> tuple[float, float]:
+        """Run a command that frees capacity for `jobs` pending jobs.
 
-        Returns the seconds until they run, and the server's processor time for each.
+        Returns the seconds until they are running, and the server's CPU time per job.
         """
         revision = self._value("SELECT max(revision) FROM changes")
-        began, busy = time.time(), self._busy_seconds()
+        began, busy = time.time(), self._cpu_seconds()
         async with asyncio.timeout(LONGEST_SECONDS), asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.rmctl(*words))
+            tasks.create_task(self.rmctl(*args))
             _, _, running = await self._follow(revision, jobs)
-        return running - began, (self._busy_seconds() - busy) / jobs
+        return running - began, (self._cpu_seconds() - busy) / jobs
 
     async def idle(self, seconds: float) -> float:
-        """The share of a core that the server uses during this time."""
-        busy, began = self._busy_seconds(), time.monotonic()
+        """Sleep, and return the fraction of a core that the server used in the meantime."""
+        busy, began = self._cpu_seconds(), time.monotonic()
         await asyncio.sleep(seconds)
-        return (self._busy_seconds() - busy) / (time.monotonic() - began)
+        return (self._cpu_seconds() - busy) / (time.monotonic() - began)
 
     async def restart(self) -> Restart:
-        """Kill the server and start another. It has adopted the jobs of a node once it has welcomed its agent."""
+        """Kill the server and start a new one. A node's jobs count as adopted once its agent has been welcomed."""
         self.process.kill()
         await asyncio.to_thread(self.process.wait)
         self._workers.expect_welcomes()
@@ -138,15 +138,15 @@ class Served:
         self.process = psutil.Process(await _start_server(self._fleet))
         ready = time.monotonic() - began
         await asyncio.wait_for(self._workers.welcomed(), LONGEST_SECONDS)
-        found = Restart(ready, time.monotonic() - began, self._busy_seconds())
+        restart = Restart(ready, time.monotonic() - began, self._cpu_seconds())
         await self.settle()
         agents = self._workers.workers.values()
-        counts = sum(one.starts for one in agents), sum(len(one.instances) for one in agents)
-        assert counts == (self.jobs, self.jobs), f"{counts} starts and instances of {self.jobs} jobs"
-        return found
+        counts = sum(agent.starts for agent in agents), sum(len(agent.instances) for agent in agents)
+        assert counts == (self.jobs, self.jobs), f"expected {self.jobs} starts and instances, got {counts}"
+        return restart
 
     async def lose_node(self) -> float:
-        """Cut off the node that has all jobs. Returns the seconds from its loss until they run on others."""
+        """Disconnect the node that runs all jobs. Returns the seconds from its loss until they run on other nodes."""
         (node,) = (name for name, agent in self._workers.workers.items() if agent.instances)
         revision = self._value("SELECT max(revision) FROM changes")
         await self._workers.cut(node)
@@ -155,17 +155,17 @@ class Served:
         return running - instant(self._value(lost_at, node))
 
     async def settle(self) -> None:
-        """Wait until the figures of nodes and pools have followed."""
+        """Wait until the node and pool totals have caught up."""
         await asyncio.sleep(SETTLE_SECONDS)
-        await asyncio.wait_for(self._until_none_is_due(), LONGEST_SECONDS)
+        await asyncio.wait_for(self._wait_for_empty_queue(), LONGEST_SECONDS)
 
-    async def _until_none_is_due(self) -> None:
+    async def _wait_for_empty_queue(self) -> None:
         due = "SELECT EXISTS (SELECT 1 FROM queue WHERE lane IN (0, 2) AND available_at < ?)"
         while self._value(due, time.time()):  # noqa: ASYNC110 - another process writes
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _follow(self, revision: int, jobs: int, but: str = "") -> tuple[float, float, float]:
-        """Unix seconds at which the first of so many jobs ran on a node other than `but`, all had one, and all ran."""
+        """Return the Unix times at which the first job ran, all were placed, and all ran, ignoring the node `but`."""
         placed, running, first_at, placed_at = set[str](), set[str](), 0.0, 0.0
         while len(running) < jobs:
             await asyncio.sleep(LOOK_SECONDS)
@@ -183,27 +183,27 @@ class Served:
         return self._database.execute(sql, arguments).fetchall()[0][0]
 
     def _times(self) -> tuple[float, float, float]:
-        """Processor time so far: (all, of the event loop, in the kernel)."""
+        """Return the cumulative CPU time as (total, event loop, kernel)."""
         (loop,) = (thread for thread in self.process.threads() if thread.id == self.process.pid)
-        return self._busy_seconds(), loop.user_time + loop.system_time, self.process.cpu_times().system
+        return self._cpu_seconds(), loop.user_time + loop.system_time, self.process.cpu_times().system
 
-    def _busy_seconds(self) -> float:
+    def _cpu_seconds(self) -> float:
         times = self.process.cpu_times()
         return float(times.user + times.system)
 
 
 @asynccontextmanager
 async def served(nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0) -> AsyncIterator[Served]:
-    """A server at rest with connected nodes of this size, and running jobs. `disconnect` is that of the pool."""
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    """Yield an idle server with connected nodes and `jobs` running jobs. `disconnect` is the pool's setting."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     names = [f"node-{number}" for number in range(nodes)]
     with a_fleet() as fleet:
-        address, manners = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
-        workers = Workers(address, manners, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).beat_seconds)
+        address, behaviours = f"unix:{fleet.folder}/agents.sock", dict.fromkeys(names, "obeys")
+        workers = Workers(address, behaviours, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).beat_seconds)
         if jobs:
             fill_folder(fleet.folder, nodes, vcpu, jobs)
-            _hand_out_instances(fleet.folder, workers)
+            _assign_instances(fleet.folder, workers)
         else:
             prepare_folder(fleet.folder, names)
         pid = await _start_server(fleet)
@@ -222,14 +222,14 @@ def _bundle(jobs: int) -> Document:
 
 
 async def _start_server(fleet: Fleet) -> int:
-    """Returns its pid once it is ready."""
+    """Start the server, and return its PID once it is ready."""
     server = await asyncio.to_thread(fleet.server)
     assert "ready" in server.line, (fleet.folder / "server.log").read_text()
     return server.popen.pid
 
 
 def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
-    """Write the data folder of a server with so many running jobs."""
+    """Create a server data directory with `jobs` running jobs."""
     with closing(OneThread(folder, nodes, vcpu)) as server:
         for first in range(0, jobs, BATCH):
             server.run(min(BATCH, jobs - first))
@@ -237,14 +237,14 @@ def fill_folder(folder: Path, nodes: int, vcpu: float, jobs: int) -> None:
         Housekeeping(server.store, server.clock, Retention(), CHORES).run_due()
 
 
-def _hand_out_instances(folder: Path, workers: Workers) -> None:
+def _assign_instances(folder: Path, workers: Workers) -> None:
     with closing(Store.open(folder, Threads(), WATCHES)) as store, store.read() as tx:
         for instance in list_instances(tx):
             workers.workers[instance.node].inherit("default", instance_to_wire(instance))
 
 
 def run_apart(scenario: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
-    """Run it in a new process: gRPC would deliver the last events of its streams to the next event loop."""
+    """Run `scenario` in a new process. Otherwise gRPC would deliver leftover stream events to the next event loop."""
     with ProcessPoolExecutor(1, get_context("spawn"), configure_like_server) as process:
         return process.submit(_run, scenario, *arguments).result()
 

@@ -1,4 +1,4 @@
-"""Reading a resource or a page, and writing, in a store with very many resources of 2 KB."""
+"""Measures gets, list pages and writes on a store that holds a very large number of 2 KB resources."""
 
 from __future__ import annotations
 
@@ -85,9 +85,9 @@ def measure(rows: int = ROWS) -> Iterator[Figure]:
         text_ = f"{share:.2f} × the rate at {FEW:,} ({large:.0f} of {small:.0f}/s)"
         yield Figure(f"{label} update", text_, "≥ 0.5 ×", share >= 0.5)
         log = (many.folder / f"{DATABASE}-wal").stat().st_size / 2**20
-        late = percentile(many.waits, 0.999) * 1e3
-        ok = log <= 64 and late <= 25
-        yield Figure(f"{label} log", f"{log:.1f} MB, p99.9 of a write {late:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)
+        tail_ms = percentile(many.waits, 0.999) * 1e3
+        ok = log <= 64 and tail_ms <= 25
+        yield Figure(f"{label} log", f"{log:.1f} MB, write p99.9 {tail_ms:.1f} ms", "≤ 64 MB, ≤ 25 ms", ok)
         many.close()
         few.close()
 
@@ -100,8 +100,8 @@ def _gets(label: str, filled: Filled) -> Figure:
         theirs, ours = _alternate(
             filled.names(READS), raw, lambda name: resources.find(tx, Ref("template", name, "default"))
         )
-    figure = f"{ours / theirs:.1f} × raw SQL ({ours * 1e6:.0f} of {theirs * 1e6:.0f} µs)"
-    return Figure(label, figure, "p50 ≤ 3 ×", ours <= 3 * theirs)
+    summary = f"{ours / theirs:.1f} × raw SQL ({ours * 1e6:.0f} of {theirs * 1e6:.0f} µs)"
+    return Figure(label, summary, "p50 ≤ 3 ×", ours <= 3 * theirs)
 
 
 def _pages(label: str, filled: Filled) -> Figure:
@@ -113,12 +113,12 @@ def _pages(label: str, filled: Filled) -> Figure:
         theirs, ours = _alternate(
             after, raw, lambda name: list(map(listing.text_of, listing.page(tx, *TEMPLATES, ("default", name), PAGE)))
         )
-    figure = f"{ours / theirs:.1f} × raw SQL ({ours * 1e3:.1f} of {theirs * 1e3:.1f} ms)"
-    return Figure(label, figure, "p50 ≤ 2 ×", ours <= 2 * theirs)
+    summary = f"{ours / theirs:.1f} × raw SQL ({ours * 1e3:.1f} of {theirs * 1e3:.1f} ms)"
+    return Figure(label, summary, "p50 ≤ 2 ×", ours <= 2 * theirs)
 
 
 def _alternate(names: list[str], *sides: Callable[[str], object]) -> list[float]:
-    """The median seconds of each side. Each is first half of the time, so that both read pages that are not cached."""
+    """Return each side's median seconds. The sides take turns going first, so that both read uncached pages."""
     seconds: list[list[float]] = [[] for _ in sides]
     for number, name in enumerate(names):
         order = list(enumerate(sides))
@@ -135,15 +135,15 @@ def ref(number: int) -> Ref:
 
 def _copy(tx: Tx, first: AnyResource, numbers: range) -> None:
     row = row_of(with_texts(first))
-    same = {"kind": "template", "project": "default", "owner": None, "created_at": first.created_at}
-    made = []
+    shared = {"kind": "template", "project": "default", "owner": None, "created_at": first.created_at}
+    rows = []
     for number in numbers:
         spec = row["spec"].replace("NUMBER", str(number))
-        mine = {**row, "spec": spec, "uid": f"{number:08}-0000-4000-8000-000000000000", "name": f"t{number}", **same}
-        made.append({**mine, "checksum": checksum(mine)})
-    tx.write(INSERT, made)
+        clone = {**row, "spec": spec, "uid": f"{number:08}-0000-4000-8000-000000000000", "name": f"t{number}", **shared}
+        rows.append({**clone, "checksum": checksum(clone)})
+    tx.write(INSERT, rows)
 
 
 def _relabel(tx: Tx, name: str, annotation: str) -> None:
-    found = resources.get(tx, Ref("template", name, "default"))
-    resources.replace(tx, found, annotations={"step": annotation})
+    template = resources.get(tx, Ref("template", name, "default"))
+    resources.replace(tx, template, annotations={"step": annotation})

@@ -1,4 +1,4 @@
-"""The time from a request until the process of its job is forked, with a real server and agent."""
+"""Measures the time from an API request until the job's process is forked, with a real server and agent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ GOAL_SECONDS = 0.060
 
 
 class Starter:
-    """Starts bundles with one job, one after the other, on one node."""
+    """Starts single-job bundles sequentially on one node."""
 
     def __init__(self, fleet: Fleet) -> None:
         self._client = Client(Address("unix", str(fleet.folder / "rmctl.sock")))
@@ -46,16 +46,16 @@ class Starter:
             "metadata": {"name": name},
             "spec": a_bundle(a_job_entry(requirements={"requiredCapacity": 0.1}), pool="default"),
         }
-        asked = time.time()
+        requested_at = time.time()
         self._client.send("POST", BUNDLES, document)
-        forked = self._forked() - asked
+        forked = self._forked() - requested_at
         self._client.send("DELETE", f"{BUNDLES}/{name}")
         while self._exists(name):
             time.sleep(0.01)
         return forked
 
     def _forked(self) -> float:
-        """The time that the shim of the new instance has recorded."""
+        """Wait for the new instance, and return the fork time that its shim recorded."""
         while True:
             for path in self._instances.glob("*/job.json"):
                 if path.parent.name not in self._seen:
@@ -77,13 +77,13 @@ def measure() -> Iterator[Figure]:
         fleet.agent("mybox", "--capacity", "4")
         starter = Starter(fleet)
         starter.start()
-        yield _figure("start: idle", *_measure_starts(starter))
+        yield _result("start: idle", *_measure_starts(starter))
         with _changes(fleet):
-            yield _figure(f"start: {CHANGES_A_SECOND} changes/s", *_measure_starts(starter))
+            yield _result(f"start: {CHANGES_A_SECOND} changes/s", *_measure_starts(starter))
 
 
 def _measure_starts(starter: Starter) -> tuple[list[float], list[float]]:
-    """The durations of starts, and of the bare start of a shim's interpreter, measured alternately."""
+    """Alternate between timing a job start and timing the shim's interpreter startup alone."""
     starts, shims = [], []
     for _ in range(STARTS):
         starts.append(starter.start())
@@ -93,10 +93,10 @@ def _measure_starts(starter: Starter) -> tuple[list[float], list[float]]:
     return starts, shims
 
 
-def _figure(name: str, starts: list[float], shims: list[float]) -> Figure:
-    half, bare, tail = median(starts), median(shims), percentile(starts, 0.9)
-    text = f"p50 {half * 1e3:.0f} ms, {half / bare:.2f} × a bare shim; p90 {tail * 1e3:.0f} ms"
-    return Figure(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", half <= GOAL_SECONDS)
+def _result(name: str, starts: list[float], shims: list[float]) -> Figure:
+    p50, bare, p90 = median(starts), median(shims), percentile(starts, 0.9)
+    text = f"p50 {p50 * 1e3:.0f} ms, {p50 / bare:.2f} × a bare shim; p90 {p90 * 1e3:.0f} ms"
+    return Figure(name, text, f"≤ {GOAL_SECONDS * 1e3:.0f} ms", p50 <= GOAL_SECONDS)
 
 
 @contextmanager

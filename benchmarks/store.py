@@ -1,4 +1,4 @@
-"""Durable writes through the store, compared with plain sqlite3 at the same durability."""
+"""Measures durable writes through the store, compared with plain sqlite3 at the same durability."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def measure() -> list[Figure]:
         store.write(lambda tx: tx.write(text("INSERT INTO meta VALUES ('n', 0)")))
         raw = raw_store(Path(folder))
         waits: list[float] = []
-        one, alone, eight, many = interleaved(
+        baseline, single, eight, many = interleaved(
             ROUNDS,
             raw_writes(raw),
             lambda: _writes(store, WRITES, []),
@@ -40,13 +40,18 @@ def measure() -> list[Figure]:
         raw.close()
         store.close()
     return [
-        Figure("write: one caller", f"{alone / one:.2f} × raw sqlite3 ({one:.0f}/s)", "≥ 0.70 ×", alone / one >= 0.70),
-        Figure("write: 8 callers", f"{eight / one:.2f} × raw", "≥ 2.5 ×", eight / one >= 2.5),
+        Figure(
+            "write: one caller",
+            f"{single / baseline:.2f} × raw sqlite3 ({baseline:.0f}/s)",
+            "≥ 0.70 ×",
+            single / baseline >= 0.70,
+        ),
+        Figure("write: 8 callers", f"{eight / baseline:.2f} × raw", "≥ 2.5 ×", eight / baseline >= 2.5),
         Figure(
             "write: 64 callers",
-            f"{many / one:.2f} × raw, p99 {p99:.1f} ms",
+            f"{many / baseline:.2f} × raw, p99 {p99:.1f} ms",
             "≥ 5 ×, p99 ≤ 15 ms",
-            many / one >= 5 and p99 <= 15,
+            many / baseline >= 5 and p99 <= 15,
         ),
     ]
 

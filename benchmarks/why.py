@@ -1,4 +1,4 @@
-"""The processor time that the server needs for `rmctl why` of a job without a place, among 10,000 nodes."""
+"""Measures the server's CPU time for `rmctl why` on an unschedulable job, with 10,000 nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def measure(nodes: int = 10_000) -> Iterator[Figure]:
 
 
 def _explain(request: Request, fleet: FleetView) -> float:
-    """Like the server, on a copy of the view that has no index yet."""
+    """Explain a request as the server does, on a copy of the view that has no index yet."""
     began = thread_time()
     view = fleet.copy()
     assert trace(request, view, POLICY).outcome == "unschedulable"

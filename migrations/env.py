@@ -1,4 +1,4 @@
-"""The Alembic environment, which runs on the connection of the store that is being opened."""
+"""The Alembic environment. Migrations run on the connection of the store being opened."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Devices with their attributes, and allocations that book devices, optionally for a window of time."""
+"""Add device attributes, and let allocations book devices, optionally for a time window."""
 
 from __future__ import annotations
 

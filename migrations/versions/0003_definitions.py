@@ -1,4 +1,4 @@
-"""Custom kinds: a queue lane of their own, and workflow runs with their steps."""
+"""Add a queue lane for custom kinds, and tables for workflow runs and their steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workflow runs record the engine that executes them and stores their steps."""
+"""Record which engine executes each workflow run and stores its steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs inside of reservations, amounts reserved for a window of time, and the placement log for replays."""
+"""Add jobs inside reservations, capacity reserved for a time window, and the placement log for replays."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Jobs that move between nodes: their slots, and what an instance says to take over the output of another."""
+"""Add migration slots, and the handover state that lets one instance take over another's output."""
 
 from __future__ import annotations
 

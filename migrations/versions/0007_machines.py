@@ -1,4 +1,4 @@
-"""Machines that this server has ordered, and the places where a provider has none to give."""
+"""Add tables for launched cloud instances, and for locations where a provider has insufficient capacity."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why a provider has refused machines, by the code of the refusal."""
+"""Record the error code with which a provider rejected a launch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Earlier specs of resources, and the names of deleted resources that can be restored."""
+"""Add the spec history of resources, and the names of deleted resources that can be restored."""
 
 from __future__ import annotations
 
