@@ -1,1 +1,1 @@
-"""The durable state of a server, and the only package with SQL."""
+"""The server's durable state. This is the only package that contains SQL."""

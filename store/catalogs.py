@@ -40,9 +40,9 @@ class StoredCatalog(NamedTuple):
     tier: str
     catalog: TierCatalog
     due_at: float
-    """When it is refreshed next, in Unix seconds."""
+    """The time of the next refresh, in Unix seconds."""
     failures: int = 0
-    """The number of consecutive refreshes that failed in some part."""
+    """The number of consecutive refreshes that failed, in whole or in part."""
 
 
 def _stored_catalog(row: Any) -> StoredCatalog:
@@ -53,7 +53,7 @@ CURRENT = CachedTable(table.c.pool, _stored_catalog, order_by=["tier"], where=[_
 
 
 def list_current(tx: Tx, pool: str) -> tuple[StoredCatalog, ...]:
-    """The newest catalog of each tier."""
+    """Return the newest catalog of each tier."""
     return CURRENT.list(tx, pool)
 
 
@@ -67,7 +67,7 @@ def find_revision(tx: Tx, pool: str, tier: str, revision: int) -> TierCatalog | 
 
 
 def put(tx: Tx, pool: str, new: StoredCatalog) -> bool:
-    """Store a tier's catalog. Returns whether its contents differ, which makes it a new revision."""
+    """Store a tier's catalog. Returns True if its contents changed, which creates a new revision."""
     old, document = find(tx, pool, new.tier), _document(new.catalog)
     key = {"b_pool": pool, "b_tier": new.tier}
     state = {"refreshed_at": new.catalog.refreshed_at, "due_at": new.due_at, "failures": new.failures}
@@ -79,7 +79,7 @@ def put(tx: Tx, pool: str, new: StoredCatalog) -> bool:
     revisions = [row.revision for row in tx.execute(_revisions, key)]
     if len(revisions) >= RETAINED_REVISIONS:
         tx.write(_trim, {**key, "b_revision": revisions[-RETAINED_REVISIONS]})
-    # Starting from the change log's revision keeps a tier that is deleted and created again from reusing a number.
+    # Start from the change log's revision, so that a deleted and recreated tier never reuses a number.
     revision = max([changes.head(tx), *revisions]) + 1
     tx.write(_insert, {"pool": pool, "tier": new.tier, "revision": revision, "document": document, **state})
     tx.notify(CatalogChanged(pool))

@@ -1,4 +1,4 @@
-"""The ordered log of revisions, which watches, the fleet view and replays read."""
+"""The change log: an ordered list of revisions, read by watches, the fleet view and replays."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ class Change:
 
 
 def append(tx: Tx, type_: ChangeType, ref: Ref, uid: str, document: Document | str) -> int:
-    """Append a revision and return its number. A `document` of type str must be JSON without blanks.
+    """Append a revision and return its number. If `document` is a string, it must be compact JSON.
 
-    Readers of the log get the number as `resourceVersion` in the metadata of the document.
+    Readers of the log see the number as `resourceVersion` in the document's metadata.
     """
     revision = REVISIONS.take(tx)
     tx.defer(
@@ -63,17 +63,17 @@ def append(tx: Tx, type_: ChangeType, ref: Ref, uid: str, document: Document | s
 
 
 def head(tx: Tx) -> int:
-    """The newest revision, 0 in an empty store."""
+    """Return the newest revision, or 0 if the store is empty."""
     return int(tx.execute(_head).scalar_one())
 
 
 def oldest(tx: Tx) -> int:
-    """The oldest revision that is still kept, 0 in an empty store."""
+    """Return the oldest retained revision, or 0 if the store is empty."""
     return int(tx.execute(_oldest).scalar_one())
 
 
 def touched_since(tx: Tx, revision: int) -> set[Ref | str] | None:
-    """The refs and uids of the resources with a later change or event. None if the log does not reach back so far."""
+    """Return the refs and UIDs of resources with a change or event after `revision`, or None if it was compacted."""
     if not oldest(tx) - 1 <= revision <= head(tx):
         return None
     rows = set(tx.execute(_touched, {"r": revision}).all())
@@ -83,7 +83,7 @@ def touched_since(tx: Tx, revision: int) -> set[Ref | str] | None:
 def since(
     tx: Tx, revision: int, *, kind: str | None = None, project: str | None = None, limit: int = 500
 ) -> tuple[Change, ...]:
-    """The first `limit` revisions after `revision`, in order."""
+    """Return the first `limit` revisions after `revision`, in order."""
     statement = _since(of_kind=kind is not None, of_project=project is not None)
     rows = tx.execute(statement, {"r": revision, "k": kind, "p": project, "limit": limit}).all()
     return tuple(
@@ -100,7 +100,7 @@ def since(
 
 @cache
 def _since(*, of_kind: bool, of_project: bool) -> Statement:
-    """Each open watch runs one of these after each commit."""
+    """Build and cache the query, which every open watch runs after every commit."""
     query = select(changes).where(changes.c.revision > bindparam("r"))
     if of_kind:
         query = query.where(changes.c.kind == bindparam("k"))
@@ -110,9 +110,9 @@ def _since(*, of_kind: bool, of_project: bool) -> Statement:
 
 
 def compact(tx: Tx, keep: int, most: int | None = None) -> int:
-    """Delete all but the newest `keep` revisions, and return how many were deleted: `most` at a time, oldest first.
+    """Delete all but the newest `keep` revisions, oldest first and at most `batch_size`. Returns the number deleted.
 
-    The newest revision is always kept, so that `head` never goes back.
+    The newest revision is always retained, so that `head` never decreases.
     """
     limit = head(tx) - max(keep, 1)
     if most is not None:

@@ -1,4 +1,4 @@
-"""Database diagnosis, with or without a running server."""
+"""Database diagnostics, with or without a running server."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SHOWN = 5
 
 
 def content(tx: Tx) -> Document:
-    """The content of the database: numbers of rows, and everything that waits for a person."""
+    """Summarize the database's contents: row counts, and everything that needs an operator's attention."""
     indeterminate = select(func.count()).select_from(effects).where(effects.c.state == "indeterminate")
     hold, backup = pauses.find_hold(tx), backups.last(tx)
     oldest = queue.oldest_due(tx)
@@ -50,20 +50,20 @@ def content(tx: Tx) -> Document:
 
 
 def file(store: Store) -> Document:
-    """The database file, its log and its file system. Runs a passive checkpoint."""
+    """Describe the database file, its WAL and its file system. Runs a passive checkpoint."""
     if store.engine.name != "sqlite":
         return _describe_postgres(store)
     library: Document = {"library": sqlite3.sqlite_version, "libraryWarning": library_warning()}
     if store.folder is None:
         return library
-    frames, done = _checkpoint(store)
+    frames, checkpointed = _checkpoint(store)
     return {
         **library,
         "databaseBytes": _bytes(store.folder / DATABASE),
         "logBytes": _bytes(store.folder / f"{DATABASE}-wal"),
         "logLimitBytes": WAL_LIMIT,
         "logFrames": frames,
-        "logFramesDone": done,
+        "logFramesDone": checkpointed,
         "freeBytes": shutil.disk_usage(store.folder).free,
         "fileSystem": file_system(store.folder),
         "networkFileSystem": network_file_system(store.folder),
@@ -78,15 +78,15 @@ def _describe_postgres(store: Store) -> Document:
 
 
 def _checkpoint(store: Store) -> tuple[int, int]:
-    """The frames in the log, and how many of them are in the database. They differ while an old snapshot is open."""
+    """Return the WAL's total and checkpointed frame counts, which differ while an old snapshot is open."""
     with store.engine.connect() as connection:
         raw: Any = connection.connection.dbapi_connection
-        _busy, frames, done = raw.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-    return max(int(frames), 0), max(int(done), 0)
+        _busy, frames, checkpointed = raw.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+    return max(int(frames), 0), max(int(checkpointed), 0)
 
 
 def _bytes(path: Path) -> int:
-    """Never opens the file: closing it would drop the locks of SQLite in this process."""
+    """Return a file's size without opening it, because closing it would release this process's SQLite locks."""
     try:
         return path.stat().st_size
     except FileNotFoundError:
@@ -98,7 +98,7 @@ def _count(tx: Tx, table: Any) -> int:
 
 
 def check(folder: Path) -> tuple[str, str]:
-    """Check a database that no server uses. Returns `ok`, `warn` or `FAIL`, and a message."""
+    """Check an offline database. Returns a status (`ok`, `warn` or `FAIL`) and a message."""
     try:
         lock = lock_folder(folder)
     except Refused as error:
@@ -106,24 +106,24 @@ def check(folder: Path) -> tuple[str, str]:
     try:
         check_revision(folder / DATABASE, lock.revision)
         with closing(sqlite3.connect(folder / DATABASE)) as connection:
-            found = connection.execute("PRAGMA quick_check").fetchone()[0]
+            verdict = connection.execute("PRAGMA quick_check").fetchone()[0]
             connection.row_factory = sqlite3.Row
-            rows = corrupt_refs(connection.execute("SELECT * FROM resources")) if found == "ok" else []
+            rows = corrupt_refs(connection.execute("SELECT * FROM resources")) if verdict == "ok" else []
     except sqlite3.DatabaseError as error:
         return "FAIL", f"{folder / DATABASE}: {error}"
     except Refused as error:
         return "FAIL", str(error)
     finally:
         lock.release()
-    if found != "ok":
-        return "FAIL", str(found).splitlines()[0]
+    if verdict != "ok":
+        return "FAIL", str(verdict).splitlines()[0]
     if rows:
         return "FAIL", describe_corrupt_rows(rows)
-    return "ok", "not in use; its structure and the checksums of all resources are correct"
+    return "ok", "not in use; the integrity check passed and all resource checksums match"
 
 
 def describe_corrupt_rows(rows: Sequence[str]) -> str:
-    """A message that names corrupt rows and says what to do."""
+    """Return a message that lists the corrupt rows and says how to recover."""
     count = "1 resource is corrupt" if len(rows) == 1 else f"{len(rows)} resources are corrupt"
     more = ", …" if len(rows) > SHOWN else ""
     return f"{count}: {', '.join(rows[:SHOWN])}{more}; restore a backup with rmctl restore"

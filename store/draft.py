@@ -1,4 +1,4 @@
-"""A transaction that only pretends to write, so that plans and dry runs never occupy the writer."""
+"""A transaction that simulates its writes in memory, so that plans and dry runs never block the writer."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ AnyResource = Resource[Any, Any]
 
 @dataclass
 class Journal:
-    """The arguments of a draft's calls to `defer`, and its notes. A direct write makes it incomplete."""
+    """A record of a draft's `defer` calls and notifications. A direct write marks it as incomplete."""
 
     rows: list[tuple[Statement, dict[str, Any], Scope | None]] = field(default_factory=list)
     notes: list[object] = field(default_factory=list)
@@ -33,12 +33,12 @@ class Journal:
 
 
 class Draft(Tx):
-    """A read-only snapshot with an in-memory overlay, on which the functions of a real write run unchanged.
+    """A read-only snapshot with an in-memory overlay, on which real write functions run unchanged.
 
     Resources that they create, change or remove are visible to later calls of `resources.find`, `list_all` and
-    `labelled`. Writes to all other tables are discarded. `checkpoint` is called before each statement; it may pause
-    the draft, or raise to end it. `read_set` collects its lookups, so that the real write or another draft
-    can read ahead.
+    `labelled`. Writes to all other tables are discarded. `checkpoint` is called before each statement, and may pause
+    the draft or raise to abort it. `read_set` collects the lookups, so that the real write or another draft can
+    prefetch them.
     """
 
     cache: DraftCache
@@ -53,7 +53,7 @@ class Draft(Tx):
         self._checkpoint = checkpoint
         self._journal: Journal | None = None
         self.new_specs: set[Ref] = set()
-        self.buffer.deferring = True  # revisions and event ids then count up in memory; the rollback resets it
+        self.buffer.deferring = True  # revisions and event ids are then allocated in memory; rollback resets this
 
     @contextmanager
     def journaling(self) -> Iterator[Journal]:
@@ -88,18 +88,18 @@ class Draft(Tx):
             self._journal.is_complete = False
         return _Discarded()
 
-    def notify(self, value: object) -> None:
-        """Listeners and followers never hear of a draft."""
+    def notify(self, notification: object) -> None:
+        """Record the notification in the journal. It is never delivered to listeners or followers."""
         if self._journal is not None:
-            self._journal.notes.append(value)
-        match value:
+            self._journal.notes.append(notification)
+        match notification:
             case ResourceWritten(resource=new, before=old) if old is None or old.generation != new.generation:
                 self.new_specs.add(new.ref)
             case _:
                 pass
 
     def attempt(self, fn: Callable[[Tx], T]) -> T:  # noqa: ARG002
-        """A nested transaction would write for real."""
+        """Always raise ReadOnly, because a subtransaction would write to the database."""
         raise ReadOnly
 
 
@@ -110,7 +110,7 @@ class _Discarded(NamedTuple):
 def with_drafted(
     tx: Tx, kind: str, stored: tuple[AnyResource, ...], matches: Callable[[AnyResource], bool]
 ) -> tuple[AnyResource, ...]:
-    """The result of a query for one kind, corrected for the writes of a draft. `matches` is the query's condition."""
+    """Overlay a draft's writes on the result of a query for one kind. `matches` is the query's condition."""
     drafted = tx.cache.drafted.get(kind) if isinstance(tx, Draft) else None
     if not drafted:
         return stored
@@ -120,5 +120,5 @@ def with_drafted(
 
 
 def has_new_spec(tx: Tx, ref: Ref) -> bool:
-    """Whether `tx` is a draft that has created the resource or changed its spec."""
+    """Return True if `tx` is a draft that has created the resource or changed its spec."""
     return isinstance(tx, Draft) and ref in tx.new_specs

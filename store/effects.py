@@ -1,4 +1,4 @@
-"""The ledger of effects: recorded before the call, claimed by one worker, final once answered."""
+"""The effect ledger. Each effect is recorded before it is applied, claimed by one worker, and finalized once."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ MAX_ERROR = 8192
 UNSURE_SECONDS = 5.0
 """How long an indeterminate effect waits before it is observed again."""
 UNREADABLE_SECONDS = 60.0
-"""How long an effect with an unreadable row waits before it is tried again."""
+"""How long an effect with an unreadable row waits before it is retried."""
 AGENTS = "agents"
-"""The provider whose effects are orders to nodes."""
-_elsewhere = exists().where(streams.c.node == table.c.target, streams.c.server != bindparam("me"))
-_ours = or_(table.c.provider != AGENTS, ~_elsewhere)
-"""An order is left to the server that has the stream of its node."""
+"""The provider whose effects are commands to agents."""
+_owned_by_other_server = exists().where(streams.c.node == table.c.target, streams.c.server != bindparam("me"))
+_ours = or_(table.c.provider != AGENTS, ~_owned_by_other_server)
+"""A command is handled by the server that owns its node's stream."""
 _insert = prepared(insert(table).on_conflict_do_nothing())
 _find = prepared(select(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
 _of_owner = select(table).where(table.c.uid == bindparam("u")).order_by(table.c.created_at, table.c.key)
@@ -130,19 +130,19 @@ _next_due = prepared(
 
 @dataclass(frozen=True)
 class EffectClaim:
-    """An effect that one worker has claimed; `record.attempts` counts the attempt."""
+    """An effect that a worker has claimed. `record.attempts` includes the current attempt."""
 
     record: EffectRecord
     token: str
     lease_generation: int
     expires_at: float = 0.0
-    """In unix seconds, if it is known."""
+    """The lease expiry in Unix seconds, or 0 if unknown."""
 
 
 def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
-    """Record a new effect as pending, or return the record that its key has already.
+    """Record a new effect as pending, or return the existing record with the same key.
 
-    Raises EffectMismatch if the key belongs to another request.
+    Raises EffectMismatch if the key was recorded with a different request.
     """
     new = EffectRecord(
         uid=owner.uid,
@@ -163,12 +163,14 @@ def record(tx: Tx, owner: Resource[Any, Any], effect: Effect) -> EffectRecord:
         tx.notify(EffectDue(effect.provider, tx.now))
         events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.words))
         return new
-    found = find(tx, owner.uid, effect.key)
-    assert found is not None
-    if found.kind != effect.kind or found.fingerprint != effect.fingerprint:
-        stored, asked = ({"kind": one.kind, "target": one.target, "request": one.request} for one in (found, effect))
-        raise EffectMismatch(effect.key, stored, asked)
-    return found
+    existing = find(tx, owner.uid, effect.key)
+    assert existing is not None
+    if existing.kind != effect.kind or existing.fingerprint != effect.fingerprint:
+        stored, requested = (
+            {"kind": source.kind, "target": source.target, "request": source.request} for source in (existing, effect)
+        )
+        raise EffectMismatch(effect.key, stored, requested)
+    return existing
 
 
 def find(tx: Tx, uid: str, key: str) -> EffectRecord | None:
@@ -177,55 +179,55 @@ def find(tx: Tx, uid: str, key: str) -> EffectRecord | None:
 
 
 def list_of(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
-    """All effects of a resource, oldest first."""
+    """Return all of a resource's effects, oldest first."""
     return EFFECTS.list(tx, uid)
 
 
 def list_open(tx: Tx, uid: str) -> tuple[EffectRecord, ...]:
-    """The pending and indeterminate effects of a resource, oldest first."""
+    """Return a resource's pending and indeterminate effects, oldest first."""
     return tuple(map(record_of, tx.execute(_list_open, {"u": uid})))
 
 
 def list_open_targets(tx: Tx, kind: str) -> dict[str, str]:
-    """The target of each open effect of a kind, by the uid of its owner."""
+    """Return the targets of the open effects of a kind, keyed by owner UID."""
     return dict(tx.execute(select(table.c.uid, table.c.target).where(OPEN, table.c.kind == kind)).all())
 
 
 def any_open(tx: Tx, uid: str) -> bool:
-    """Whether a resource has a pending or indeterminate effect."""
+    """Return True if the resource has a pending or indeterminate effect."""
     if (cached := EFFECTS.peek(tx, uid)) is not None:
         return any(not effect.final for effect in cached)
     return bool(tx.execute(_any_open, {"u": uid}).scalar_one())
 
 
 def refused_starts(tx: Tx, target: str, since: float) -> tuple[EffectRecord, ...]:
-    """Job starts that a node has refused since an instant for reasons of its own, oldest first."""
+    """Return the job starts that a node has rejected after `since` because of a node problem, oldest first."""
     return tuple(map(record_of, tx.execute(_refused_starts, {"t": target, "since": since})))
 
 
 def owners_of_lacking_starts(tx: Tx, target: str, since: float) -> tuple[str, ...]:
-    """The uids of the jobs that a node has refused since an instant because it lacks something that they need."""
+    """Return the UIDs of jobs that a node has rejected after `since` because it lacks something that they need."""
     refused = (table.c.target == target, table.c.state == "rejected", table.c.code.in_(LACKING))
     owners = select(table.c.uid).where(*refused, table.c.completed_at > since).distinct().order_by(table.c.uid)
     return tuple(tx.execute(owners).scalars())
 
 
 def list_all(tx: Tx, limit: int = 1000) -> tuple[EffectRecord, ...]:
-    """The newest effects of all resources, newest first."""
+    """Return the most recent effects across all resources, newest first."""
     return tuple(map(record_of, tx.execute(_all.limit(limit))))
 
 
 def claim(
     tx: Tx, provider: str, *, limit: int, token: Callable[[], str], lease: float = LEASE_SECONDS
 ) -> tuple[EffectClaim, ...]:
-    """Claim due effects of a provider, oldest first. Each claim counts as an attempt.
+    """Claim a provider's due effects, oldest first. Each claim counts as an attempt.
 
     An effect whose row cannot be read is postponed, so that it does not block the others.
     """
     claims = []
     for row in tx.execute(_due, {"p": provider, "now": tx.now, "limit": limit, "me": tx.server}).all():
         try:
-            found = record_of(row)
+            effect = record_of(row)
         except ValueError:
             tx.write(_update_open, {"b_uid": row.uid, "b_key": row.key, "available_at": tx.now + UNREADABLE_SECONDS})
             continue
@@ -241,14 +243,14 @@ def claim(
             "started_at": tx.now,
             "server": tx.server,
         }
-        claimed = changed(found, attempts=row.attempts + 1, started_at=tx.now)
+        claimed = changed(effect, attempts=row.attempts + 1, started_at=tx.now)
         EFFECTS.put(tx, _claim, values, claimed)
         claims.append(EffectClaim(claimed, raw, row.lease_generation + 1, tx.now + lease))
     return tuple(claims)
 
 
 def claim_one(tx: Tx, record: EffectRecord, *, token: Callable[[], str], lease: float) -> EffectClaim:
-    """Claim an open effect, due or not. This counts as an attempt and ends an earlier claim."""
+    """Claim an open effect even if it is not due. This counts as an attempt, and revokes any earlier claim."""
     raw = token()
     statement = (
         update(table)
@@ -268,9 +270,9 @@ def claim_one(tx: Tx, record: EffectRecord, *, token: Callable[[], str], lease: 
 
 
 def answer(tx: Tx, claim: EffectClaim, answer: Answer | Observation) -> EffectRecord:
-    """Store the answer of a driver, and end the claim. Raises ClaimLost.
+    """Store a driver's result, and release the claim. Raises ClaimLost.
 
-    Final states never change: the statement itself guards them.
+    The statement's WHERE clause guarantees that a final state never changes.
     """
     match answer:
         case Applied(ref=ref):
@@ -303,9 +305,9 @@ def answer(tx: Tx, claim: EffectClaim, answer: Answer | Observation) -> EffectRe
 
 
 def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
-    """Write to a claimed effect, end the claim, and return the new record. Raises ClaimLost.
+    """Update a claimed effect, release the claim, and return the new record. Raises ClaimLost.
 
-    Nothing else writes to a claimed effect, except that `unwant` may mark it as cancelled.
+    Nothing else writes to a claimed effect, except that `withdraw` may mark it as cancelled.
     """
     guard = {
         "b_uid": claim.record.uid,
@@ -329,43 +331,43 @@ def _finish(tx: Tx, claim: EffectClaim, values: dict[str, Any]) -> EffectRecord:
 
 
 def release(tx: Tx, claim: EffectClaim, delay: float) -> None:
-    """Give up a claim without an answer. The effect is due again after `delay` seconds."""
+    """Release a claim without a result. The effect becomes due again after `delay` seconds."""
     _finish(tx, claim, {"available_at": tx.now + delay})
     tx.notify(EffectDue(claim.record.provider, tx.now + delay))
 
 
 def withdraw(tx: Tx, uid: str, key: str) -> None:
-    """Withdraw an effect. One that was never tried is rejected at once, any other is observed first."""
-    found = find(tx, uid, key)
-    if found is None or found.final:
+    """Withdraw an effect. It is rejected immediately if it was never attempted, and observed first otherwise."""
+    effect = find(tx, uid, key)
+    if effect is None or effect.final:
         return
-    if found.attempts:
+    if effect.attempts:
         values: dict[str, Any] = {"cancelled": 1, "available_at": tx.now}
     else:
         values = {"cancelled": 1, "state": "rejected", "code": "cancelled", "error": UNWANTED, "completed_at": tx.now}
     tx.write(_update_open, {"b_uid": uid, "b_key": key, **values})
-    tx.notify(EffectDue(found.provider, tx.now))
+    tx.notify(EffectDue(effect.provider, tx.now))
 
 
 def make_due(tx: Tx, target: str) -> None:
-    """Make the open effects of a target due now, because the target is connected again."""
+    """Make a target's open effects due immediately, because the target has reconnected."""
     tx.write(_make_due, {"t": target, "at": tx.now, "available_at": tx.now})
     if tx.server:
-        tx.notify(EffectDue(AGENTS, tx.now))  # also those that were due, and left to another server
+        tx.notify(EffectDue(AGENTS, tx.now))  # includes effects that were already due, but routed to another server
 
 
 def expire_all(tx: Tx) -> None:
-    """Expire the claims of an earlier server. No other server may be running."""
+    """Expire all claims left by a previous server process. No other server may be running."""
     tx.write(_expire, {"now": tx.now})
 
 
 def expire_of(tx: Tx, server: str) -> None:
-    """Expire the claims of a server whose lease is over."""
+    """Expire the claims of a server whose lease has expired."""
     tx.write(update(table).where(table.c.token_hash.is_not(None), table.c.server == server).values(expires_at=tx.now))
 
 
 def take_orders(tx: Tx, node: str) -> None:
-    """Expire the claims of other servers on the orders to a node that has connected to this one."""
+    """Expire other servers' claims on the commands for a node that has connected to this server."""
     claimed = (table.c.token_hash.is_not(None), table.c.server != tx.server, OPEN)
     tx.write(
         update(table).where(table.c.provider == AGENTS, table.c.target == node, *claimed).values(expires_at=tx.now)
@@ -373,13 +375,13 @@ def take_orders(tx: Tx, node: str) -> None:
 
 
 def next_due(tx: Tx, provider: str) -> float | None:
-    """When the next unclaimed effect of a provider is due, in unix seconds. Ignores leases that will expire."""
+    """Return when a provider's next unclaimed effect is due, in Unix seconds. Ignores upcoming lease expiries."""
     at: float | None = tx.execute(_next_due, {"p": provider, "me": tx.server}).scalar_one_or_none()
     return at
 
 
 def count_open(tx: Tx) -> dict[tuple[str, str], int]:
-    """By provider and state. Skips through the index, so that the many finished effects are never read."""
+    """Count open effects by provider and state. Uses an index skip scan, so finished effects are never read."""
     counts, provider = {}, ""
     while provider := tx.execute(_next_provider, {"after": provider}).scalar_one():
         for state in ("pending", "indeterminate"):
@@ -389,16 +391,16 @@ def count_open(tx: Tx) -> dict[tuple[str, str], int]:
 
 
 def resolve(tx: Tx, uid: str, key: str, *, adopted: str | None, reason: str) -> EffectRecord | None:
-    """Record what a person knows of an open effect: it happened and has the id `adopted`, or it never happened.
+    """Manually resolve an open effect: either it was applied and has the ID `adopted`, or it was never applied.
 
-    An effect that never happened is tried again from the start. Returns None if there is no such effect, or if it is
-    final or claimed.
+    An effect that was never applied is retried from scratch. Returns None if the effect does not exist, or is final or
+    claimed.
     """
     values: dict[str, Any] = {"attempts": 0, "state": "pending", "available_at": tx.now, "error": shortened(reason)}
     if adopted is not None:
         values = {"state": "applied", "external_ref": adopted, "completed_at": tx.now, "error": None}
-    free = or_(table.c.token_hash.is_(None), table.c.expires_at <= tx.now)
-    statement = update(table).where(table.c.uid == uid, table.c.key == key, OPEN, free)
+    unclaimed = or_(table.c.token_hash.is_(None), table.c.expires_at <= tx.now)
+    statement = update(table).where(table.c.uid == uid, table.c.key == key, OPEN, unclaimed)
     if tx.write(statement.values(token_hash=None, expires_at=None, **values)).rowcount == 0:
         return None
     stored = find(tx, uid, key)
@@ -408,7 +410,7 @@ def resolve(tx: Tx, uid: str, key: str, *, adopted: str | None, reason: str) -> 
 
 
 def abandon_all(tx: Tx, uid: str, reason: str) -> tuple[EffectRecord, ...]:
-    """Reject all open effects of a resource, and return them as they were. Some of them may have happened."""
+    """Reject all of a resource's open effects, and return their previous records. Some may have been applied."""
     abandoned = list_open(tx, uid)
     values = {"state": "rejected", "code": "abandoned", "error": shortened(reason), "completed_at": tx.now}
     tx.write(update(table).where(table.c.uid == uid, OPEN).values(token_hash=None, expires_at=None, **values))
@@ -465,5 +467,5 @@ EFFECTS = CachedTable(table.c.uid, record_of, order_by=["created_at", "key"])
 
 
 def shortened(text: str) -> str:
-    """The text, cut after 8,192 characters and marked with an ellipsis."""
+    """Truncate the text to MAX_ERROR characters, adding an ellipsis if it was cut."""
     return text if len(text) <= MAX_ERROR else text[:MAX_ERROR] + "…"

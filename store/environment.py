@@ -1,4 +1,4 @@
-"""The environment that the core gets as a parameter: clocks, randomness, ids, tasks and signals."""
+"""The runtime environment that is injected into the core: clocks, randomness, IDs, tasks and signals."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Protocol
 
 
 class Signal(Protocol):
-    """An event that tasks wait for."""
+    """An event that tasks can wait on, like `threading.Event`."""
 
     def set(self) -> None: ...
     def clear(self) -> None: ...
     def is_set(self) -> bool: ...
     def wait(self, timeout: float | None = None) -> bool:
-        """`timeout` in seconds. Returns whether the signal was set."""
+        """Wait for up to `timeout` seconds, and return True if the signal was set."""
         ...
 
 
@@ -26,27 +26,27 @@ class Environment(Protocol):
     """Threads and real clocks in production, greenlets and a virtual clock in simulation."""
 
     def now(self) -> float:
-        """Unix seconds."""
+        """Return the wall-clock time in Unix seconds."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds from an arbitrary start; never goes back."""
+        """Return seconds since an arbitrary origin. Never decreases."""
         ...
 
     def signal(self) -> Signal: ...
     def spawn(self, name: str, target: Callable[[], None]) -> Task: ...
     def random(self) -> Random:
-        """The random generator of the calling task."""
+        """Return the calling task's random number generator."""
         ...
 
     def token(self) -> str:
-        """256 unguessable bits as text."""
+        """Return a string with 256 bits of secure randomness."""
         ...
 
     def uuid(self) -> str: ...
     def in_transaction(self) -> bool: ...
     def enter_transaction(self) -> None:
-        """Until `leave_transaction`, the simulation reports waiting and task switches as errors."""
+        """Mark the start of a transaction, during which the simulation treats waits and task switches as errors."""
         ...
 
     def leave_transaction(self) -> None: ...

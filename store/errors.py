@@ -1,4 +1,4 @@
-"""Errors of the store, each named for what happened."""
+"""Exceptions raised by the store."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from rmctl.resources.names import Ref
 
 
 class StoreError(Exception):
-    """Base class of all errors of the store."""
+    """Base class for all store errors."""
 
 
 class NotFound(StoreError):
     def __init__(self, ref: Ref, waiting: Ref | None = None) -> None:
-        """`waiting` is the bundle of a job, if it waits for its turn in a large apply."""
+        """`waiting` is the job's bundle, if that bundle is still queued in a large apply."""
         super().__init__(f"{ref} not found")
         self.waiting = waiting
         self.ref = ref
@@ -28,7 +28,7 @@ class AlreadyExists(StoreError):
 
 
 class Conflict(StoreError):
-    """The resource has changed since it was read. Read it again and decide again."""
+    """The resource has changed since it was read. Read it again and retry."""
 
     def __init__(self, ref: Ref, expected: int, found: int) -> None:
         super().__init__(f"{ref} has changed since you read it (have {expected}, now {found}): read it again and retry")
@@ -38,7 +38,7 @@ class Conflict(StoreError):
 
 
 class SlotTaken(Conflict):
-    """Another job began to move since this one was read. Read it again and decide again."""
+    """Another job started moving after this job was read. Read it again and retry."""
 
     def __init__(self, job: Ref, reason: str) -> None:
         StoreError.__init__(self, f"{job} cannot move yet: {reason}")
@@ -47,30 +47,30 @@ class SlotTaken(Conflict):
 
 class BeingDeleted(StoreError):
     def __init__(self, ref: Ref, since: float) -> None:
-        super().__init__(f"{ref} is being deleted since {rfc3339(float(int(since)))}: wait until it is gone")
+        super().__init__(f"{ref} is being deleted (since {rfc3339(float(int(since)))}): wait until it is gone")
         self.ref = ref
         self.since = since
 
 
 class ClaimLost(StoreError):
-    """The lease has expired, or another worker has the claim: nothing of this pass may be written."""
+    """The lease has expired or another worker holds the claim, so the result must be discarded."""
 
     def __init__(self, claimed: object) -> None:
         super().__init__(f"the claim on {claimed} has expired or was taken over")
 
 
 class EffectMismatch(StoreError):
-    """The key of an effect, or of a workflow run, belongs to another request. Another request needs another key."""
+    """An effect or workflow run key was reused for a different request."""
 
-    def __init__(self, key: str, stored: Document, asked: Document) -> None:
-        """Names the first field that differs, but not its values, which may be secret."""
-        field = first_difference(stored, asked)
-        super().__init__(f"{key} is already recorded with another {field}: use another key")
+    def __init__(self, key: str, stored: Document, requested: Document) -> None:
+        """The message names the first field that differs, but omits its values, which may be secret."""
+        field = first_difference(stored, requested)
+        super().__init__(f"{key} is already recorded with a different {field}: use a new key")
         self.key = key
 
 
 class InsufficientCapacity(StoreError):
-    """The node has no room for the claim, or does not accept it."""
+    """The allocation does not fit on the node, or the node does not accept it."""
 
     def __init__(self, node: str, reason: str) -> None:
         super().__init__(reason)
@@ -106,27 +106,27 @@ class Corrupt(StoreError):
 
 
 class Refused(StoreError):
-    """The data folder cannot be used: in use, on a network file system, damaged, or written by a newer program."""
+    """The data directory is unusable: locked, on a network file system, damaged, or written by a newer release."""
 
 
 class Owned(Refused):
-    """Another server or command is using the data folder."""
+    """Another server or command is using the data directory."""
 
 
 class Newer(Refused):
-    """A newer program has written the database."""
+    """The database was written by a newer release."""
 
     def __init__(self, found: str, known: str, backup: Path | None = None) -> None:
-        instead = f", or restore {backup}, made before the upgrade" if backup else ""
+        instead = f", or restore {backup}, which was taken before the upgrade" if backup else ""
         super().__init__(
-            f"the database has schema {found}, this program knows up to {known}: use the newer rmctl{instead}"
+            f"the database has schema {found}, but this release only supports up to {known}: use a newer rmctl{instead}"
         )
         self.found = found
         self.known = known
 
 
 class Failed(StoreError):
-    """The database could not write. Nothing is stored, and the same write may succeed later."""
+    """The database failed to write. Nothing was stored, and a retry may succeed."""
 
 
 class Full(Failed):
@@ -135,27 +135,27 @@ class Full(Failed):
 
 
 class OutOfStep(Failed):
-    """This server cannot follow the commits of the others any more, and has to start again."""
+    """This server can no longer follow the other servers' commits, and must restart."""
 
 
 class OutcomeUnknown(StoreError):
-    """The caller has stopped waiting for a write that the database has neither confirmed nor refused."""
+    """The caller has stopped waiting for a write that the database has neither confirmed nor rejected."""
 
     def __init__(self, cause: str) -> None:
-        super().__init__(f"{cause}; the write may have been stored, so check before you repeat it")
+        super().__init__(f"{cause}; the write may have been stored, so check before retrying")
 
 
 class StreamMoved(StoreError):
     def __init__(self, node: str) -> None:
-        super().__init__(f"{node} has a newer connection, or its server was taken for lost: connect again")
+        super().__init__(f"{node} has a newer connection, or its server was declared lost: reconnect")
 
 
 class TransactionLost(StoreError):
-    """The database gave up the whole transaction: nothing of it is stored."""
+    """The database aborted the whole transaction, so none of it was stored."""
 
 
 class RunAgain(TransactionLost):
-    """A failure cannot be undone alone: the writer runs the transaction again, statement by statement."""
+    """A failure cannot be rolled back in isolation, so the writer reruns the transaction without deferring writes."""
 
 
 class RehearsalOutdated(Exception):

@@ -1,4 +1,4 @@
-"""Events of resources, with equal ones merged into one row and counted."""
+"""Resource events. Identical events are merged into one row with a count."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ MAX_PAYLOAD = 64 * 1024
 KEEP_NORMAL = 50
 KEEP_WARNING = 100
 KEEP_AUDIT = 1000
-"""Rows kept for each resource. Each severity has its own limit, so that many events of one do not evict the others."""
+"""Rows retained per resource. Each severity has its own limit, so that a flood of one does not evict the others."""
 
 
 @dataclass(frozen=True)
 class EventRecord:
-    """`count` equal events between `first_at` and `last_at` (unix seconds)."""
+    """`count` identical events that occurred between `first_at` and `last_at` (Unix seconds)."""
 
     id: int
     ref: Ref
@@ -56,13 +56,13 @@ class Title(NamedTuple):
 
 
 TITLES = CachedTable(table.c.uid, lambda row: Title(row.id, row.type, row.message), order_by=["id"], max_rows=12)
-"""Cached only for a new resource, whose first events then need no query for an equal one."""
+"""Only cached for new resources, so that their first events need no query to check for duplicates."""
 _is_same = and_(table.c.type == bindparam("t"), table.c.severity == bindparam("s"), table.c.message == bindparam("m"))
 _same_severity = and_(table.c.severity == bindparam("s"), table.c.type != AUDIT)
 
 
 def _summary_of(counted: ColumnElement[bool], *, audit: bool) -> Statement:
-    """The row of an equal event, the number of rows that count towards the limit, and at the limit the oldest one."""
+    """Build a query for the duplicate row, the count toward the limit, and the oldest row if the limit is reached."""
     of_resource, total = table.c.uid == bindparam("u"), func.count(case((counted, 1)))
     oldest = select(table.c.id).where(of_resource, counted).order_by(table.c.last_at, table.c.id).limit(1)
     query = select(
@@ -78,7 +78,7 @@ def _summary_of(counted: ColumnElement[bool], *, audit: bool) -> Statement:
 _summary, _summary_audit = _summary_of(_same_severity, audit=False), _summary_of(table.c.type == AUDIT, audit=True)
 _insert = prepared(insert(table))
 _delete = prepared(delete(table).where(table.c.id == bindparam("i"), table.c.uid == bindparam("u")))
-_raise_count = prepared(update(table).where(table.c.id == bindparam("b_id"), table.c.uid == bindparam("u")))
+_increment_count = prepared(update(table).where(table.c.id == bindparam("b_id"), table.c.uid == bindparam("u")))
 _newest = select(table).order_by(table.c.last_at.desc(), table.c.id.desc())
 _surplus_of = (
     select(table.c.id)
@@ -91,40 +91,40 @@ _surplus_audit = prepared(_surplus_of.where(table.c.type == AUDIT))
 
 
 def add(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
-    """Record an event, or raise the count of an equal one. Returns the id of the row.
+    """Record an event, or increment the count of an identical one. Returns the row ID.
 
     Raises TooLarge for a payload over 64 KiB.
     """
     titles = TITLES.peek(tx, uid)
     if titles is not None and all(title[1:] != (event.type, event.message) for title in titles):
         return add_new(tx, ref, uid, event)
-    values = {"u": uid, "t": event.type, "s": event.severity, "m": event.message, "keep": _most(event)}
-    known = tx.execute(_summary_audit if event.type == AUDIT else _summary, values).first()
-    if known.same is None:
+    values = {"u": uid, "t": event.type, "s": event.severity, "m": event.message, "keep": _retention_limit(event)}
+    summary = tx.execute(_summary_audit if event.type == AUDIT else _summary, values).first()
+    if summary.same is None:
         number = add_new(tx, ref, uid, event)
     else:
-        number = int(known.same)
-        _count_up(tx, known, ref, uid, event)
-    if known.total > _most(event):
+        number = int(summary.same)
+        _increment(tx, summary, ref, uid, event)
+    if summary.total > _retention_limit(event):
         _trim(tx, uid, event)
-    elif known.same is None and known.oldest is not None:
-        tx.defer(_delete, {"i": known.oldest, "u": uid}, _tags(event))
+    elif summary.same is None and summary.oldest is not None:
+        tx.defer(_delete, {"i": summary.oldest, "u": uid}, _tags(event))
     return number
 
 
 def _tags(event: Event) -> dict[str, bool]:
-    """A write adds an audit event and another one, and neither affects the summary for the other."""
+    """Tag rows by audit status, so that a write's audit event and regular event do not force each other to flush."""
     return {"audit": event.type == AUDIT}
 
 
-def _most(event: Event) -> int:
-    """How many rows of its sort are kept for a resource."""
+def _retention_limit(event: Event) -> int:
+    """Return the number of rows retained per resource for this class of event."""
     return KEEP_AUDIT if event.type == AUDIT else KEEP_WARNING if event.severity == "Warning" else KEEP_NORMAL
 
 
 def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
-    """Record an event that cannot have an equal one yet. Surplus rows are deleted by the next `add`."""
-    payload = _bounded(event)
+    """Record an event that is known to have no duplicate. Rows over the limit are deleted by the next `add`."""
+    payload = _encode_payload(event)
     revision = _append(tx, "ADDED", ref, uid, event, payload, count=1, first=tx.now)
     number = IDS.take(tx)
     values = {
@@ -144,22 +144,29 @@ def add_new(tx: Tx, ref: Ref, uid: str, event: Event) -> int:
     }
     if event.message.isprintable():
         TITLES.put(tx, _insert, values, Title(number, event.type, event.message), _tags(event))
-    else:  # the database may store it altered
+    else:  # the database may alter unprintable characters
         tx.defer(_insert, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))
     return number
 
 
-def _count_up(tx: Tx, known: Row[Any], ref: Ref, uid: str, event: Event) -> None:
-    payload = _bounded(event)
-    count = known.repeats + 1
-    revision = _append(tx, "MODIFIED", ref, uid, event, payload, count=count, first=known.first_at)
-    values = {"b_id": known.same, "u": uid, "payload": payload, "count": count, "last_at": tx.now, "revision": revision}
-    tx.defer(_raise_count, values, _tags(event))
+def _increment(tx: Tx, summary: Row[Any], ref: Ref, uid: str, event: Event) -> None:
+    payload = _encode_payload(event)
+    count = summary.repeats + 1
+    revision = _append(tx, "MODIFIED", ref, uid, event, payload, count=count, first=summary.first_at)
+    values = {
+        "b_id": summary.same,
+        "u": uid,
+        "payload": payload,
+        "count": count,
+        "last_at": tx.now,
+        "revision": revision,
+    }
+    tx.defer(_increment_count, values, _tags(event))
     tx.notify(EventRecorded(ref, event.type))
 
 
-def _bounded(event: Event) -> str:
+def _encode_payload(event: Event) -> str:
     if not event.payload:
         return "{}"
     payload = json_text(dict(event.payload))
@@ -172,15 +179,15 @@ def _bounded(event: Event) -> str:
 def _append(
     tx: Tx, type_: changes.ChangeType, ref: Ref, uid: str, event: Event, payload: str, *, count: int, first: float
 ) -> int:
-    """Append the event to the log of revisions: JSON, put together from that of its payload."""
+    """Append the event to the change log, building the JSON around the already encoded payload."""
     at = rfc3339(tx.now)
-    begun = at if first == tx.now else rfc3339(first)
-    about, kind, name, message, sort = map(
+    first_at = at if first == tx.now else rfc3339(first)
+    about, kind, name, message, event_type = map(
         encode_basestring, (shown(ref.kind, ref.name), ref.kind, ref.name, event.message, event.type)
     )
     text = (
-        f'{{"count":{count},"firstAt":"{begun}","for":{about},"kind":{kind},"lastAt":"{at}","message":{message},'
-        f'"name":{name},"payload":{payload},"severity":"{event.severity}","type":{sort}}}'
+        f'{{"count":{count},"firstAt":"{first_at}","for":{about},"kind":{kind},"lastAt":"{at}","message":{message},'
+        f'"name":{name},"payload":{payload},"severity":"{event.severity}","type":{event_type}}}'
     )
     return changes.append(tx, type_, Ref("event", ref.name, ref.project), uid, text)
 
@@ -195,10 +202,10 @@ def list_for(
     without: Collection[str] = (),
     within: Collection[str] | None = None,
 ) -> tuple[EventRecord, ...]:
-    """The newest events, newest first, except the types in `without`.
+    """Return the most recent events, newest first, excluding the types in `without`.
 
-    Filters by resource, by uid or by project. A project includes the resources that belong to no project.
-    `within` admits only the events of these projects, and none of the fleet.
+    Filters by resource, UID or project. A project filter also matches resources that belong to no project.
+    `within` restricts the result to the given projects, and excludes fleet-scoped events.
     """
     statement = _newest.limit(limit)
     if within is not None:
@@ -211,32 +218,34 @@ def list_for(
         statement = statement.where(table.c.kind == ref.kind, table.c.project == ref.project, table.c.name == ref.name)
     if uid is not None:
         statement = statement.where(table.c.uid == uid)
-    return tuple(map(_read, tx.execute(statement)))
+    return tuple(map(_record_of, tx.execute(statement)))
 
 
 def latest(tx: Tx, limit: int, among: int) -> tuple[EventRecord, ...]:
-    """The newest events of the fleet that people or failures caused, newest first. Searches `among` so many only."""
+    """Return the fleet's latest warnings and audit events, newest first. Only the last `among` events are searched."""
     newest = select(table).order_by(table.c.revision.desc()).limit(among).subquery()
-    told = or_(newest.c.severity == "Warning", newest.c.type == AUDIT)
-    return tuple(map(_read, tx.execute(select(newest).where(told).order_by(newest.c.revision.desc()).limit(limit))))
+    notable = or_(newest.c.severity == "Warning", newest.c.type == AUDIT)
+    return tuple(
+        map(_record_of, tx.execute(select(newest).where(notable).order_by(newest.c.revision.desc()).limit(limit)))
+    )
 
 
 def by_id(tx: Tx, number: int) -> EventRecord | None:
     row = tx.execute(select(table).where(table.c.id == number)).first()
-    return None if row is None else _read(row)
+    return None if row is None else _record_of(row)
 
 
 def _trim(tx: Tx, uid: str, event: Event) -> None:
     if event.type == AUDIT:
-        rows = tx.execute(_surplus_audit, {"u": uid, "keep": _most(event)})
+        rows = tx.execute(_surplus_audit, {"u": uid, "keep": _retention_limit(event)})
     else:
-        rows = tx.execute(_surplus, {"u": uid, "s": event.severity, "keep": _most(event)})
+        rows = tx.execute(_surplus, {"u": uid, "s": event.severity, "keep": _retention_limit(event)})
     surplus = [{"i": row.id, "u": uid} for row in rows]
     if surplus:
         tx.write(_delete, surplus)
 
 
-def _read(row: Row[Any]) -> EventRecord:
+def _record_of(row: Row[Any]) -> EventRecord:
     return EventRecord(
         id=row.id,
         ref=Ref(row.kind, row.name, row.project),

@@ -1,4 +1,4 @@
-"""Resources as they were at an earlier revision, read from the log of changes."""
+"""Reconstructs resources at an earlier revision from the change log."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from rmctl.store.specs.texts import document_in_log
 
 
 class Compacted(Exception):
-    """The log does not reach back to the revision."""
+    """The revision is older than the retained change log."""
 
 
 def resources_before(tx: Tx, revision: int, kind: str) -> dict[Ref, Document]:
-    """The resources of a kind, in wire form, as they were just before a revision. Raises Compacted."""
+    """Return the resources of a kind, in wire form, as they were just before a revision. Raises Compacted."""
     oldest = changes.oldest(tx)
     if 1 < oldest > revision:
         raise Compacted
@@ -29,26 +29,26 @@ def resources_before(tx: Tx, revision: int, kind: str) -> dict[Ref, Document]:
         .subquery()
     )
     joined = select(table).join(newest, and_(table.c.revision == newest.c.at))
-    found: dict[Ref, Document] = {}
+    documents: dict[Ref, Document] = {}
     logged: set[Ref] = set()
     for row in tx.execute(joined):
         ref = Ref(row.kind, row.name, row.project)
         logged.add(ref)
         if row.type != "DELETED":
-            found[ref] = document_in_log(tx, row.document)
+            documents[ref] = document_in_log(tx, row.document)
     changed = {change.ref for change in _after(tx, revision, kind)}
     if changed - logged and oldest > 1:
         raise Compacted
     for resource in resources.list_all(tx, kind):
         if resource.ref not in logged and resource.resource_version < revision:
-            found[resource.ref] = to_wire(resource)
-    return found
+            documents[resource.ref] = to_wire(resource)
+    return documents
 
 
 def _after(tx: Tx, revision: int, kind: str) -> list[changes.Change]:
-    found: list[changes.Change] = []
+    later: list[changes.Change] = []
     at = revision - 1
     while page := changes.since(tx, at, kind=kind):
-        found.extend(page)
+        later.extend(page)
         at = page[-1].revision
-    return found
+    return later

@@ -1,4 +1,4 @@
-"""Lists of resources as rows and JSON text, without building the resources."""
+"""Lists resources as raw rows and JSON text, without constructing resource objects."""
 
 from __future__ import annotations
 
@@ -31,32 +31,32 @@ _all = select(table).where(table.c.kind == bindparam("k")).order_by(table.c.proj
 _all_of = prepared(_all)
 _all_in = prepared(_all.where(table.c.project == bindparam("p")))
 Key = tuple[str, str]
-"""Project and name."""
+"""(project, name)."""
 _rows = select(table).order_by(table.c.project, table.c.name).limit(bindparam("limit"))
 _count = select(func.count()).select_from(table)
 
 
 def find(tx: Tx, ref: Ref) -> Any:
-    """The row of a resource, or None. Raises Corrupt."""
+    """Return a resource's row, or None. Raises Corrupt."""
     row = tx.execute(_by_ref, {"k": ref.kind, "p": ref.project, "n": ref.name}).first()
     return None if row is None else verified(row)
 
 
 def list_rows(tx: Tx, kind: str, project: str | None = None) -> tuple[Any, ...]:
-    """The rows of a kind by project and name, in one project or in all."""
+    """Return the rows of a kind in one project or all projects, ordered by project and name."""
     rows = tx.execute(_all_of, {"k": kind}) if project is None else tx.execute(_all_in, {"k": kind, "p": project})
     return read_rows(tx, rows, verified)
 
 
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[Any, ...]:
-    """The rows of a kind that have a label, by project and name."""
+    """Return the rows of a kind that have a label, ordered by project and name."""
     rows = read_rows(tx, tx.execute(BY_LABEL, {"k": kind, "l": key, "v": value}), verified)
-    kept = [row for row in rows if project is None or row.project == project]
-    return tuple(sorted(kept, key=lambda row: (row.project, row.name)))
+    matches = [row for row in rows if project is None or row.project == project]
+    return tuple(sorted(matches, key=lambda row: (row.project, row.name)))
 
 
 def list_refs(tx: Tx, kind: str, label: tuple[str, str] | None = None) -> list[Ref]:
-    """The resources of a kind, or those with a label, including corrupt ones."""
+    """Return refs to all resources of a kind, including corrupt ones, optionally filtered by label."""
     rows = (
         tx.execute(_all_of, {"k": kind})
         if label is None
@@ -66,14 +66,15 @@ def list_refs(tx: Tx, kind: str, label: tuple[str, str] | None = None) -> list[R
 
 
 def list_fields(tx: Tx, kind: str, required: str, *others: str) -> Sequence[Any]:
-    """Project, name and some fields as text, of the resources that have the `required` field and are not being deleted.
+    """Return the project, name and given fields (as text) of each resource that has the `required` field, newest first.
 
-    The newest come first. A field is a path such as `status.phases[#-1].startedAt`. Rows are not verified.
+    A field is a path such as `status.phases[#-1].startedAt`. Resources that are being deleted are omitted, and
+    checksums are not verified.
     """
     fields = [_field(*path.split(".", 1)) for path in (required, *others)]
     query = select(table.c.project, table.c.name, *fields).order_by(table.c.created_at.desc())
-    living = query.where(table.c.kind == kind, table.c.deletion_timestamp.is_(None))
-    return list(tx.execute(living.where(fields[0].is_not(None))))
+    not_deleted = query.where(table.c.kind == kind, table.c.deletion_timestamp.is_(None))
+    return list(tx.execute(not_deleted.where(fields[0].is_not(None))))
 
 
 def _field(column: str, path: str) -> ColumnElement[Any]:
@@ -81,12 +82,12 @@ def _field(column: str, path: str) -> ColumnElement[Any]:
 
 
 def labels_of(row: Any) -> dict[str, str]:
-    found: dict[str, str] = {} if row.labels == "{}" else resource_rows.parse_plain(None, row.labels)
-    return found
+    labels: dict[str, str] = {} if row.labels == "{}" else resource_rows.parse_plain(None, row.labels)
+    return labels
 
 
 def key_of(row: Any) -> str:
-    """The same as `Resource.key`, from a row."""
+    """Return the equivalent of `Resource.key` for a row."""
     key = (
         resource_rows.parse_plain(None, row.annotations).get(KEY_ANNOTATION)
         if KEY_ANNOTATION in row.annotations
@@ -96,22 +97,22 @@ def key_of(row: Any) -> str:
 
 
 def text_of(row: Any) -> str:
-    """Exactly the JSON of `to_wire`, built from the texts of a row."""
-    more = f',"namespace":{quoted(row.project)}' if row.project else ""
+    """Build exactly the JSON that `to_wire` would produce, directly from a row's columns."""
+    optional = f',"namespace":{quoted(row.project)}' if row.project else ""
     if row.labels != "{}":
-        more += f',"labels":{row.labels}'
+        optional += f',"labels":{row.labels}'
     if row.annotations != "{}":
-        more += _annotations(row.annotations)
+        optional += _annotations(row.annotations)
     if row.finalizers != "[]":
-        more += f',"finalizers":{row.finalizers}'
+        optional += f',"finalizers":{row.finalizers}'
     if row.deletion_timestamp is not None:
-        more += f',"deletionTimestamp":"{_at(row.deletion_timestamp)}"'
+        optional += f',"deletionTimestamp":"{_at(row.deletion_timestamp)}"'
     if row.owner:
-        more += f',"ownerReferences":[{_dumps(owner_reference(row.name, row.owner))}]'
+        optional += f',"ownerReferences":[{_dumps(owner_reference(row.name, row.owner))}]'
     return (
         f'{{"apiVersion":"{API_VERSION}","kind":"{row.kind}","metadata":{{"name":{quoted(row.name)},'
         f'"uid":"{row.uid}","resourceVersion":"{row.resource_version}","generation":{row.generation},'
-        f'"creationTimestamp":"{_at(row.created_at)}"{more}}},"spec":{row.spec},'
+        f'"creationTimestamp":"{_at(row.created_at)}"{optional}}},"spec":{row.spec},'
         f'"status":{_status(row.kind, row.status)}}}'
     )
 
@@ -121,13 +122,13 @@ def _annotations(text: str) -> str:
         return f',"annotations":{text}'
     others = dict(resource_rows.parse_plain(None, text))
     key = others.pop(KEY_ANNOTATION, None)
-    own = "" if key is None else f',"key":{quoted(key)}'
-    return f'{own},"annotations":{_dumps(others)}' if others else own
+    key_field = "" if key is None else f',"key":{quoted(key)}'
+    return f'{key_field},"annotations":{_dumps(others)}' if others else key_field
 
 
 @resource_rows.cached
 def _status(kind: str, text: str) -> str:
-    """The status with all fields of this release; an older release may have stored fewer."""
+    """Serialize the status with all of this release's fields, since an older release may have stored fewer."""
     return _dumps(status_document(registry.stored_kind(kind).status.model_validate_json(text)))
 
 
@@ -158,19 +159,19 @@ _count_in_project = prepared(_after_in_project(_count))
 
 
 def page(tx: Tx, kind: str, project: str | None, after: Key | None, limit: int) -> tuple[Any, ...]:
-    """The first `limit` rows after a key, in one project or in all. Sorted by project and name, as code points."""
+    """Return up to `limit` rows after a key, in one project or all, ordered by project and name in code point order."""
     statement = _page_of_all if project is None else _page_of_project
     return read_rows(tx, tx.execute(statement, {**_values(kind, project, after), "limit": limit}), verified)
 
 
 def count_after(tx: Tx, kind: str, project: str | None, after: Key | None) -> int:
-    """The number of rows after a key."""
+    """Return the number of rows after a key."""
     statement = _count_in_all if project is None else _count_in_project
     return int(tx.execute(statement, _values(kind, project, after)).scalar_one())
 
 
 def _values(kind: str, project: str | None, after: Key | None) -> dict[str, str]:
-    """Without `after` the page starts at the empty name, which sorts before all others."""
+    """Build the query parameters. Without `after`, the page starts at the empty name, which sorts first."""
     first, name = after or ("", "")
     return {"k": kind, "p": first if project is None else project, "n": name}
 
@@ -180,16 +181,16 @@ _changed = prepared(
 )
 _everything = prepared(select(table))
 MOST_NAMED = 500
-"""Rows that one statement names."""
+"""The maximum number of UIDs per query."""
 
 
 def changed_since(tx: Tx, revision: int) -> list[str]:
-    """The uids of the resources that were created, changed or deleted after a revision."""
+    """Return the UIDs of the resources that were created, changed or deleted after a revision."""
     return [row.uid for row in tx.execute(_changed, {"after": revision})]
 
 
 def everything(tx: Tx) -> Any:
-    """The rows of all resources, not verified."""
+    """Return the rows of all resources, without verifying checksums."""
     return tx.execute(_everything)
 
 

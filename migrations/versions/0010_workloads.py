@@ -1,4 +1,4 @@
-"""Texts of the files of jobs, the version of its image that a container runs, and the claims of node services."""
+"""Add the contents of job files, container image digests, and a flag for the allocations of node services."""
 
 from __future__ import annotations
 

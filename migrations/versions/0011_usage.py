@@ -1,4 +1,4 @@
-"""The usage of pools over time, and the cost of machines by day."""
+"""Add pool usage history and daily instance costs."""
 
 from __future__ import annotations
 

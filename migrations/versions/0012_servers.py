@@ -1,6 +1,6 @@
-"""Servers that share a database, their commits and streams, and the server of each claim.
+"""Add tables for servers that share a database, their commits and streams, and record each claim's server.
 
-A database on PostgreSQL begins with this schema: every later migration must run there too.
+PostgreSQL databases start at this schema, so every later migration must also run on PostgreSQL.
 """
 
 from __future__ import annotations

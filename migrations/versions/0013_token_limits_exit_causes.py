@@ -1,4 +1,4 @@
-"""Project limits and parents of credentials, exit causes, undo guards, image digests, and the catalogs of tiers."""
+"""Add credential project limits and parents, exit causes, undo guards, image digests and tier catalogs."""
 
 from __future__ import annotations
 

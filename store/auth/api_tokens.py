@@ -1,4 +1,4 @@
-"""Users' credentials for the API: tokens, certificates and browser sessions, stored as hashes."""
+"""User credentials for the API: tokens, certificates and browser sessions, stored as hashes."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.queue import hashed
 
 Purpose = Literal["user", "certificate", "page", "acting-page", "session", "node"]
-"""An `acting-page` opens the pages for actions too, a `page` only for reading."""
+"""A `page` link grants read-only access to the web UI. An `acting-page` link also allows actions."""
 USER_PURPOSES = ("user", "certificate", "page", "acting-page", "session")
 NODE_ROLE = "agent"
 
 
 @dataclass(frozen=True)
 class Grant:
-    """The identity behind a credential. `expires_at` is in unix seconds, None if it never expires."""
+    """The identity behind a credential. `expires_at` is in Unix seconds, or None if it never expires."""
 
     name: str
     role: str
@@ -30,13 +30,15 @@ class Grant:
     created_at: float
     expires_at: float | None
     projects: frozenset[str] | None = None
-    """None if it is valid for the whole fleet."""
+    """None if the credential is valid for all projects."""
     parent: str | None = None
-    """The hash of the token or certificate that it is derived from, and that it ends with."""
+    """Hash of the token or certificate that this credential derives from. It is only valid while its parent is."""
 
 
 _insert = prepared(insert(table))
-_listed = select(table).where(table.c.purpose.in_(("user", "certificate"))).order_by(table.c.node, table.c.purpose)
+_select_user_credentials = (
+    select(table).where(table.c.purpose.in_(("user", "certificate"))).order_by(table.c.node, table.c.purpose)
+)
 
 
 def issue(
@@ -50,9 +52,9 @@ def issue(
     projects: frozenset[str] | None = None,
     parent: str | None = None,
 ) -> bool:
-    """Store a credential. A user has one token and one certificate at a time: a new one replaces the earlier one.
+    """Store a credential, and return True if it replaced an existing one.
 
-    Returns whether there was one.
+    A user has at most one token and one certificate, so issuing either replaces the previous one.
     """
     replaced = 0
     tx.write(delete(table).where(table.c.purpose.in_(USER_PURPOSES), table.c.expires_at <= tx.now))
@@ -74,28 +76,32 @@ def issue(
 
 
 def find(tx: Tx, raw: str, *purposes: Purpose) -> Grant | None:
-    """The grant behind a credential, unless it is invalid or for another purpose."""
+    """Return the credential's grant, or None if the credential is invalid or has a different purpose."""
     row = credentials.find_valid(tx, hashed(raw))
-    return None if row is None or row.purpose not in purposes else _read(row)
+    return None if row is None or row.purpose not in purposes else _grant_of(row)
 
 
 def spend(tx: Tx, raw: str) -> Grant | None:
-    """The grant behind the one-time secret in a page's address. Only the first caller gets it."""
+    """Redeem the single-use secret from a login link. Only the first caller receives the grant."""
     grant = find(tx, raw, "page", "acting-page")
     return grant if grant is not None and credentials.spend(tx, raw) else None
 
 
 def list_all(tx: Tx) -> tuple[Grant, ...]:
-    """The tokens and certificates of users that have not expired, by name."""
-    return tuple(_read(row) for row in tx.execute(_listed) if row.expires_at is None or row.expires_at > tx.now)
+    """Return all unexpired user tokens and certificates, ordered by name."""
+    return tuple(
+        _grant_of(row)
+        for row in tx.execute(_select_user_credentials)
+        if row.expires_at is None or row.expires_at > tx.now
+    )
 
 
 def revoke(tx: Tx, name: str) -> int:
-    """Delete all credentials of a user, sessions included, and return their number."""
+    """Delete all of a user's credentials, including sessions, and return the number deleted."""
     return int(tx.write(delete(table).where(table.c.node == name, table.c.purpose.in_(USER_PURPOSES))).rowcount)
 
 
-def _read(row: Any) -> Grant:
+def _grant_of(row: Any) -> Grant:
     role = NODE_ROLE if row.purpose == "node" else str(json.loads(row.labels).get("role", ""))
     projects = None if row.projects is None else frozenset(json.loads(row.projects))
     return Grant(row.node, role, row.purpose, row.created_at, row.expires_at, projects, row.parent)

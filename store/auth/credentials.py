@@ -1,4 +1,4 @@
-"""The rules that all credentials share: when one is valid, and that it is spent at most once."""
+"""Validity and single-use rules shared by all credential types."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _spend = prepared(update(table).where(table.c.hash == bindparam("b_hash"), table
 
 
 def find_valid(tx: Tx, digest: str) -> Any:
-    """The row with this hash, or None if the credential or its parent is unknown, spent or expired."""
+    """Return the row with this hash, or None if the credential or its parent is unknown, spent or expired."""
     row = tx.execute(_find, {"h": digest}).first()
     if row is None or not _is_live(tx, row):
         return None
@@ -24,7 +24,7 @@ def find_valid(tx: Tx, digest: str) -> Any:
 
 
 def has_lost_parent(tx: Tx, raw: str) -> bool:
-    """Whether a credential is invalid only because its parent is."""
+    """Return True if the credential is invalid only because its parent is invalid."""
     row = tx.execute(_find, {"h": hashed(raw)}).first()
     return row is not None and _is_live(tx, row) and row.parent is not None and find_valid(tx, row.parent) is None
 
@@ -34,7 +34,7 @@ def _is_live(tx: Tx, row: Any) -> bool:
 
 
 def expiry(tx: Tx, ttl: float, parent: str | None) -> float:
-    """When a credential issued now expires, in unix seconds: after `ttl` seconds, or earlier with its parent."""
+    """Return when a new credential expires, in Unix seconds: after `ttl` seconds, or earlier with its parent."""
     row = None if parent is None else find_valid(tx, parent)
     return tx.now + ttl if row is None or row.expires_at is None else min(tx.now + ttl, float(row.expires_at))
 

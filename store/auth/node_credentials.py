@@ -39,9 +39,9 @@ def issue_join(
     ttl: float = JOIN_SECONDS,
     parent: str | None = None,
 ) -> float:
-    """Store a join token for one node name, and return when it expires.
+    """Store a join token for one node name, and return its expiry time.
 
-    It is valid once, within `ttl` seconds, and only while the credential with the hash `parent` is valid.
+    The token can be used once, within `ttl` seconds, and only while the credential whose hash is `parent` is valid.
     """
     expires_at = credentials.expiry(tx, ttl, parent)
     _put(tx, raw, "join", node, pool=pool, labels=labels, expires_at=expires_at, parent=parent)
@@ -49,7 +49,7 @@ def issue_join(
 
 
 def join_token(tx: Tx, raw: str) -> JoinToken | None:
-    """The join token, or None if it is unknown, spent or expired."""
+    """Return the join token, or None if it is unknown, spent or expired."""
     row = credentials.find_valid(tx, hashed(raw))
     if row is None or row.purpose != "join":
         return None
@@ -62,13 +62,13 @@ def spend(tx: Tx, raw: str) -> bool:
 
 
 def issue_node(tx: Tx, raw: str, node: str) -> None:
-    """Store the credential of a node and revoke its earlier one."""
+    """Store a node's credential, revoking the previous one."""
     revoke_node(tx, node)
     _put(tx, raw, "node", node)
 
 
 def node_of(tx: Tx, raw: str) -> str | None:
-    """The node that a credential belongs to."""
+    """Return the name of the node that owns the credential, or None if it is not a valid node credential."""
     row = credentials.find_valid(tx, hashed(raw))
     return None if row is None or row.purpose != "node" else str(row.node)
 

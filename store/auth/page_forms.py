@@ -1,4 +1,4 @@
-"""The state behind the forms of the web pages, which all servers share: the signing key, and the forms already used."""
+"""Web form state shared by all servers: the signing key, and the tokens of forms that were already submitted."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def find_key(tx: Tx) -> str | None:
 
 
 def ensure_key(tx: Tx, candidate: str) -> str:
-    """The stored key. The first caller's random `candidate` becomes the key."""
+    """Return the signing key. If there is none yet, store the random `candidate` as the key."""
     key = find_key(tx)
     if key is None:
         meta.put(tx, KEY, candidate)

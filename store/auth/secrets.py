@@ -1,4 +1,4 @@
-"""Secrets: the values are in private files, the database has an index without values."""
+"""Secret storage. Values are held in private files, and the database holds only an index."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ PRIVATE_FOLDER = 0o700
 DIGEST_LETTERS = 12
 INDEX_PREFIX = "secret/"
 SEALING_KEY = "sealing-key"
-"""The id of the key, in a database that has encrypted values."""
+"""The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
 
 
 class SecretFiles:
-    """The values of secrets, with one file for each secret: `PROJECT/NAME.json`. Writes replace it atomically."""
+    """Stores secret values in one file per secret, `PROJECT/NAME.json`. Writes replace the file atomically."""
 
     def __init__(self, folder: Path, token: Callable[[], str]) -> None:
-        """`token` returns a new random text. It is used once, as the key of the digests."""
+        """`token` returns a new random string. It is called once, to generate the HMAC key."""
         self._folder = folder
         self._token = token
         self._lock = Lock()
-        self._making_key = Lock()
+        self._key_lock = Lock()
 
     def value(self, project: str, name: str, key: str) -> str | None:
         return self._read(project, name).get(key)
@@ -47,10 +47,10 @@ class SecretFiles:
     def remove(self, project: str, name: str, key: str | None = None) -> None:
         """Remove one key, or the whole secret if `key` is None."""
         with self._lock:
-            known = self._read(project, name)
-            left = {} if key is None else {other: text for other, text in known.items() if other != key}
-            if left:
-                self._write(project, name, left)
+            values = self._read(project, name)
+            remaining = {} if key is None else {other: text for other, text in values.items() if other != key}
+            if remaining:
+                self._write(project, name, remaining)
             else:
                 self._path(project, name).unlink(missing_ok=True)
 
@@ -58,7 +58,7 @@ class SecretFiles:
         return self.derive(value)[:DIGEST_LETTERS]
 
     def derive(self, text: str) -> str:
-        """A secret that belongs to this text: 256 bits, the same ones each time."""
+        """Deterministically derive a 256-bit secret from `text`."""
         return hmac.new(self._key(), text.encode(), hashlib.sha256).hexdigest()
 
     def _path(self, project: str, name: str) -> Path:
@@ -66,10 +66,10 @@ class SecretFiles:
 
     def _read(self, project: str, name: str) -> dict[str, str]:
         try:
-            found = json.loads(self._path(project, name).read_bytes())
+            values = json.loads(self._path(project, name).read_bytes())
         except FileNotFoundError:
             return {}
-        return {str(key): str(value) for key, value in found.items()}
+        return {str(key): str(value) for key, value in values.items()}
 
     def _write(self, project: str, name: str, values: dict[str, str]) -> None:
         folder = self._folder / project
@@ -78,9 +78,9 @@ class SecretFiles:
         _replace(self._path(project, name), json.dumps(values).encode())
 
     def _key(self) -> bytes:
-        """The key of the digests, which the first caller makes."""
+        """Return the HMAC key, generating it on first use."""
         path = self._folder / "key"
-        with self._making_key:
+        with self._key_lock:
             try:
                 key = path.read_bytes()
             except FileNotFoundError:
@@ -93,7 +93,7 @@ class SecretFiles:
 
 
 def _replace(path: Path, data: bytes) -> None:
-    """Replace a file atomically: readers see all of the old or all of the new one, even after a power loss."""
+    """Replace a file atomically. Readers see either the old or the new contents in full, even after a power loss."""
     new = path.with_name(path.name + ".new")
     handle = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, PRIVATE_FILE)
     with os.fdopen(handle, "wb") as file:
@@ -109,7 +109,7 @@ def _replace(path: Path, data: bytes) -> None:
 
 
 class SecretKey(NamedTuple):
-    """An entry of the index. `at` is when the value was set, in unix seconds."""
+    """An entry in the secret index. `at` is when the value was set, in Unix seconds."""
 
     project: str
     name: str
@@ -123,20 +123,20 @@ def put(tx: Tx, project: str, name: str, key: str, digest: str) -> None:
 
 
 def remove(tx: Tx, project: str, name: str, key: str | None = None) -> int:
-    """Remove one key, or all keys of a secret, from the index. Returns their number."""
+    """Remove one key, or all keys of a secret, from the index. Returns the number removed."""
     if key is not None:
         return int(meta.remove(tx, _index_name(project, name, key)))
     return sum(meta.remove(tx, entry) for entry in meta.list_by_prefix(tx, _index_name(project, name, "")))
 
 
 def list_all(tx: Tx, project: str | None = None) -> tuple[SecretKey, ...]:
-    """The index of a project, or of all projects, by project, name and key."""
+    """Return the index entries of one project or of all projects, ordered by project, name and key."""
     prefix = INDEX_PREFIX if project is None else f"{INDEX_PREFIX}{project}/"
-    found = []
+    keys = []
     for entry, value in meta.list_by_prefix(tx, prefix).items():
         _, owner, name, key = entry.split("/", 3)
-        found.append(SecretKey(owner, name, key, str(value["digest"]), float(value["at"])))
-    return tuple(found)
+        keys.append(SecretKey(owner, name, key, str(value["digest"]), float(value["at"])))
+    return tuple(keys)
 
 
 def any_sealed(tx: Tx) -> bool:

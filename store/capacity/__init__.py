@@ -1,1 +1,1 @@
-"""Claimed capacity of each node."""
+"""Capacity accounting: what each node offers, and what has been allocated."""

@@ -1,4 +1,4 @@
-"""Conversion of allocations and devices to and from rows."""
+"""Converts allocations and devices to and from database rows."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
 
 
-def allocation_values(a: Allocation) -> dict[str, Any]:
+def allocation_values(allocation: Allocation) -> dict[str, Any]:
     return {
-        "id": a.id,
-        "uid": a.uid,
-        "owner_project": a.owner.project,
-        "owner_name": a.owner.name,
-        "instance": a.instance,
-        "pool": a.pool,
-        "node": a.node,
-        "capacity_milli": a.capacity_milli,
-        "cores": a.cores,
-        "memory_mib": a.memory_mib,
-        "ports": canonical(a.ports) if a.ports else "[]",
-        "exclusive": int(a.exclusive),
-        "kind": a.owner.kind,
-        "devices": canonical([list(booking) for booking in a.devices]) if a.devices else "[]",
-        "starts_at": a.starts_at,
-        "ends_at": a.ends_at,
-        "tenant": a.tenant,
-        "lease": int(a.lease),
-        "holder": a.holder,
-        "inside": a.inside,
-        "service": int(a.service),
+        "id": allocation.id,
+        "uid": allocation.uid,
+        "owner_project": allocation.owner.project,
+        "owner_name": allocation.owner.name,
+        "instance": allocation.instance,
+        "pool": allocation.pool,
+        "node": allocation.node,
+        "capacity_milli": allocation.capacity_milli,
+        "cores": allocation.cores,
+        "memory_mib": allocation.memory_mib,
+        "ports": canonical(allocation.ports) if allocation.ports else "[]",
+        "exclusive": int(allocation.exclusive),
+        "kind": allocation.owner.kind,
+        "devices": canonical([list(booking) for booking in allocation.devices]) if allocation.devices else "[]",
+        "starts_at": allocation.starts_at,
+        "ends_at": allocation.ends_at,
+        "tenant": allocation.tenant,
+        "lease": int(allocation.lease),
+        "holder": allocation.holder,
+        "inside": allocation.inside,
+        "service": int(allocation.service),
     }
 
 
@@ -58,7 +58,7 @@ def allocation_of(row: Any) -> Allocation:
         lease=bool(row.lease),
         holder=row.holder,
         inside=row.inside,
-        service=bool(getattr(row, "service", 0)),  # older entries of the placement log have no such field
+        service=bool(getattr(row, "service", 0)),  # missing from older placement log entries
     )
 
 

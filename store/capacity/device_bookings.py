@@ -1,4 +1,4 @@
-"""Devices of nodes and their bookings, with statements that prevent overbooking."""
+"""Node devices and their bookings. The SQL statements themselves prevent overbooking."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _usable = prepared(
         devices.c.bookable == 1,
     )
 )
-_named = ("node", "device", "allocation", "units", "starts_at", "ends_at")
+_booking_columns = ("node", "device", "allocation", "units", "starts_at", "ends_at")
 _book = prepared(
     insert(device_bookings).from_select(
-        list(_named),
-        select(*(bindparam(name) for name in _named)).where(bindparam("most", type_=Integer) <= WHOLE),
+        list(_booking_columns),
+        select(*(bindparam(name) for name in _booking_columns)).where(bindparam("most", type_=Integer) <= WHOLE),
     )
 )
 _free = prepared(delete(device_bookings).where(device_bookings.c.allocation == bindparam("a")))
@@ -54,25 +54,25 @@ _booked = select(device_bookings).order_by(
 
 
 def book(tx: Tx, allocation: Allocation) -> None:
-    """Book the devices of an allocation.
+    """Book an allocation's devices.
 
-    Raises InsufficientCapacity if one of them is unhealthy, or not free for the whole window.
+    Raises InsufficientCapacity if any device is unhealthy, or is not free for the whole window.
     """
     node = allocation.node
     for device, _ in allocation.devices:
         if tx.execute(_usable, {"n": node, "d": device}).first() is None:
             raise InsufficientCapacity(node, f"device {device} of {node} is unhealthy or cannot be booked")
     start = tx.now if allocation.starts_at is None else allocation.starts_at
-    most = windows.peak_units(tx, allocation) if allocation.devices else {}
+    peak_units = windows.peak_units(tx, allocation) if allocation.devices else {}
     for device, units in allocation.devices:
         values = {"node": node, "device": device, "allocation": allocation.id, "units": units, "starts_at": start}
-        values |= {"ends_at": allocation.ends_at, "most": most[device]}
+        values |= {"ends_at": allocation.ends_at, "most": peak_units[device]}
         if tx.write(_book, values).rowcount == 0:
             raise InsufficientCapacity(node, f"device {device} of {node} is already booked")
 
 
 def rebook(tx: Tx, allocations: Iterable[Allocation]) -> None:
-    """Replace all bookings by those of the allocations, even if devices are overbooked then."""
+    """Rebuild all bookings from the allocations, even if that overbooks a device."""
     tx.write(delete(device_bookings))
     for allocation in allocations:
         for device, units in allocation.devices:
@@ -86,9 +86,9 @@ def free(tx: Tx, allocation: Allocation) -> None:
         tx.write(_free, {"a": allocation.id})
 
 
-def set_devices(tx: Tx, node: str, found: Iterable[Device]) -> None:
-    """Replace the devices of a node, in the order in which the node lists them. Bookings are not affected."""
-    listed = tuple(found)
+def set_devices(tx: Tx, node: str, reported: Iterable[Device]) -> None:
+    """Replace a node's devices, preserving the order in which it reports them. Bookings are not affected."""
+    listed = tuple(reported)
     before = devices_of(tx, node)
     if before == listed:
         return
@@ -100,10 +100,10 @@ def set_devices(tx: Tx, node: str, found: Iterable[Device]) -> None:
 
 
 def mark_unhealthy(tx: Tx, node: str, ids: Iterable[str]) -> None:
-    """Mark devices as unhealthy, so that they take no new bookings. `set_devices` marks them as healthy again."""
+    """Mark devices as unhealthy, which prevents new bookings. `set_devices` marks them as healthy again."""
     if sum(tx.write(_mark_unhealthy, {"n": node, "d": device}).rowcount for device in ids):
-        found = devices_of(tx, node)
-        tx.notify(DevicesSet(node, found, placement_log.log_devices(tx, node, found)))
+        current = devices_of(tx, node)
+        tx.notify(DevicesSet(node, current, placement_log.log_devices(tx, node, current)))
 
 
 def devices_of(tx: Tx, node: str) -> tuple[Device, ...]:
@@ -111,13 +111,13 @@ def devices_of(tx: Tx, node: str) -> tuple[Device, ...]:
 
 
 def all_devices(tx: Tx) -> dict[str, tuple[Device, ...]]:
-    """The devices of all nodes that have any, by node."""
-    found: dict[str, list[Device]] = {}
+    """Return the devices by node name, omitting nodes that have none."""
+    by_node: dict[str, list[Device]] = {}
     for row in tx.execute(_list):
-        found.setdefault(row.node, []).append(device_of(row._mapping))
-    return {node: tuple(listed) for node, listed in found.items()}
+        by_node.setdefault(row.node, []).append(device_of(row._mapping))
+    return {node: tuple(listed) for node, listed in by_node.items()}
 
 
 def all_bookings(tx: Tx) -> tuple[tuple[str, str, str, int], ...]:
-    """Node, device, allocation and units of every booking."""
+    """Return (node, device, allocation, units) for every booking."""
     return tuple((row.node, row.device, row.allocation, row.units) for row in tx.execute(_booked))

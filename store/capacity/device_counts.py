@@ -1,4 +1,4 @@
-"""The devices of the whole fleet, counted by model and state."""
+"""Fleet-wide device counts, by model and state."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from rmctl.store.db.tables import device_bookings, devices
 from rmctl.store.db.transaction import Tx
 
 _booked = exists().where(device_bookings.c.node == devices.c.node, device_bookings.c.device == devices.c.id)
-_alike = (devices.c.node, devices.c["class"], devices.c.attributes)
+_group_columns = (devices.c.node, devices.c["class"], devices.c.attributes)
 _counts = prepared(
     select(
-        *_alike,
+        *_group_columns,
         func.count().label("number"),
         func.count(case((and_(devices.c.healthy == 1, ~_booked), 1))).label("free"),
         func.count(case((devices.c.healthy == 0, 1))).label("unhealthy"),
     )
     .where(devices.c.bookable == 1)
-    .group_by(*_alike)
+    .group_by(*_group_columns)
 )
 
 
 class Alike(NamedTuple):
-    """Bookable devices of a node with equal attributes. `free` ones are healthy, and no part of them is booked."""
+    """A node's bookable devices that have identical attributes. `free` counts those that are healthy and unbooked."""
 
     node: str
     sort: str
@@ -43,7 +43,7 @@ def list_all(tx: Tx) -> tuple[Alike, ...]:
 
 
 def model_of(attributes: Mapping[str, str]) -> str:
-    """Empty if the device names none."""
+    """Return the device's model, or an empty string if it reports none."""
     return attributes.get("gpuModel") or attributes.get("model") or ""
 
 

@@ -1,4 +1,4 @@
-"""The room of the whole fleet in a few statements: by pool, by node and by class of devices, with the prices."""
+"""Bulk queries for fleet-wide capacity by pool, node and device class, and for instance prices."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _prices = prepared(select(machines.c.node, machines.c.price))
 
 
 class Room(NamedTuple):
-    """What jobs may claim, and what they have claimed: vCPU in thousandths, memory in MiB."""
+    """Allocatable and allocated amounts of one resource: CPU in thousandths of a vCPU, memory in MiB."""
 
     capacity: int = 0
     claimed: int = 0
@@ -40,7 +40,7 @@ class Room(NamedTuple):
 
 
 class DeviceCount(NamedTuple):
-    """The devices of one class on a node. `free` ones are healthy, and nobody uses a part of them."""
+    """A node's devices of one class. `free` counts those that are healthy and unbooked."""
 
     sort: str
     number: int
@@ -48,35 +48,35 @@ class DeviceCount(NamedTuple):
 
 
 Rooms = Mapping[str, Mapping[str, Room]]
-"""Name of a pool or node to the room of each resource."""
+"""Capacity usage by pool or node name, then by resource."""
 
 
 def of_pools(tx: Tx) -> Rooms:
-    found: dict[str, dict[str, Room]] = {}
+    by_pool: dict[str, dict[str, Room]] = {}
     for row in tx.execute(_pools):
-        found.setdefault(row.pool, {})[row.resource] = Room(row.capacity, row.allocated)
-    return found
+        by_pool.setdefault(row.pool, {})[row.resource] = Room(row.capacity, row.allocated)
+    return by_pool
 
 
 def of_nodes(tx: Tx) -> Rooms:
-    found: dict[str, dict[str, Room]] = {}
+    by_node: dict[str, dict[str, Room]] = {}
     for row in tx.execute(_nodes):
-        found.setdefault(row.node, {})[row.resource] = Room(row.capacity, row.allocated)
-    return found
+        by_node.setdefault(row.node, {})[row.resource] = Room(row.capacity, row.allocated)
+    return by_node
 
 
 def closed_nodes(tx: Tx) -> frozenset[str]:
-    """Nodes that take no new jobs."""
+    """Return the names of the nodes that are unschedulable."""
     return frozenset(row.node for row in tx.execute(_blocked))
 
 
 def devices_of_nodes(tx: Tx) -> Mapping[str, tuple[DeviceCount, ...]]:
-    found: dict[str, tuple[DeviceCount, ...]] = {}
+    by_node: dict[str, tuple[DeviceCount, ...]] = {}
     for row in tx.execute(_devices):
-        found[row.node] = (*found.get(row.node, ()), DeviceCount(row.sort, row.number, row.free))
-    return found
+        by_node[row.node] = (*by_node.get(row.node, ()), DeviceCount(row.sort, row.number, row.free))
+    return by_node
 
 
 def prices(tx: Tx) -> Mapping[str, float | None]:
-    """The price per hour of each machine that the server has ordered; None if it is not known."""
+    """Return the hourly price of each launched instance by node name. The price is None if it is unknown."""
     return {row.node: row.price for row in tx.execute(_prices)}

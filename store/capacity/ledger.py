@@ -1,4 +1,4 @@
-"""The ledger of capacity: amounts of nodes and claims on them, with statements that prevent overcommitment."""
+"""The capacity ledger: node capacity and the allocations against it, with SQL guards against overcommitment."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _take = prepared(
     )
     .values(allocated=node_scalars.c.allocated + bindparam("a"))
 )
-_give = prepared(
+_release_amount = prepared(
     update(node_scalars)
     .where(node_scalars.c.node == bindparam("n"), node_scalars.c.resource == bindparam("r"))
     .values(allocated=node_scalars.c.allocated - bindparam("a"))
@@ -70,7 +70,7 @@ _add_rollup = prepared(
     )
 )
 _rollup = prepared(select(pool_rollup).where(pool_rollup.c.pool == bindparam("p")))
-_barred = prepared(
+_blocking_reason = prepared(
     select(node_blocks.c.reason)
     .where(
         node_blocks.c.node == bindparam("n"),
@@ -85,7 +85,7 @@ _barred = prepared(
     )
     .limit(1)
 )
-"""A reason that blocks the node for this claim. The placer has the same rule in its filter `schedulable`."""
+"""Selects a reason that blocks the node for this allocation. Mirrors the placer's `schedulable` filter."""
 _leased = prepared(
     select(allocations.c.id)
     .where(allocations.c.uid == bindparam("u"), allocations.c.node == bindparam("n"), allocations.c.lease == 1)
@@ -111,7 +111,7 @@ _value = prepared(
     )
 )
 _current = case((func.json_valid(resources.c.status), func.json_extract(resources.c.status, "$.instanceId")))
-_job_claims = prepared(
+_job_allocations = prepared(
     select(allocations.c.uid, allocations.c.instance, resources.c.project, resources.c.name, _current)
     .outerjoin_from(allocations, resources, resources.c.uid == allocations.c.uid)
     .where(allocations.c.node == bindparam("n"), allocations.c.kind == "job")
@@ -119,18 +119,18 @@ _job_claims = prepared(
 
 
 class JobClaim(NamedTuple):
-    """An instance with claimed capacity. The last three fields are those of its job, and None if that is deleted."""
+    """An instance that holds an allocation. The last three fields describe its job, and are None if it was deleted."""
 
     uid: str
     instance: str
     project: str | None
     job: str | None
     current: str | None
-    """The instance that the status names."""
+    """The instance ID in the job's status."""
 
 
 class Free(NamedTuple):
-    """The unclaimed amount of one resource of a node."""
+    """The unallocated amount of one resource on a node."""
 
     resource: str
     amount: int
@@ -144,7 +144,7 @@ BLOCKS = CachedTable(node_blocks.c.node, lambda row: row, order_by=["since"])
 
 
 def scalars(allocation: Allocation) -> tuple[tuple[str, int], ...]:
-    """The amounts of an allocation by resource, in the order in which they are claimed."""
+    """Return an allocation's amounts by resource, in the order in which they are reserved."""
     return (
         ("vcpu", allocation.capacity_milli),
         ("cores", allocation.cores),
@@ -153,26 +153,26 @@ def scalars(allocation: Allocation) -> tuple[tuple[str, int], ...]:
 
 
 def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = None) -> None:
-    """Claim capacity on a node. Reserving the same allocation again writes nothing.
+    """Allocate capacity on a node. Reserving the same allocation again is a no-op.
 
-    Raises InsufficientCapacity, which names what the node lacks.
+    Raises InsufficientCapacity with a message that names what the node lacks.
     """
-    known = ALLOCATIONS.peek(tx, allocation.uid)
-    found = find(tx, allocation.id) if known is None else next((a for a in known if a.id == allocation.id), None)
-    if found is not None:
-        if found != allocation:
+    cached = ALLOCATIONS.peek(tx, allocation.uid)
+    existing = find(tx, allocation.id) if cached is None else next((a for a in cached if a.id == allocation.id), None)
+    if existing is not None:
+        if existing != allocation:
             raise InsufficientCapacity(
-                allocation.node, f"allocation {allocation.id} already exists on {found.node} with other values"
+                allocation.node, f"allocation {allocation.id} already exists on {existing.node} with different values"
             )
         return
-    own = "" if allocation.tenant is None else f"dedicated={allocation.tenant}"
-    barring = {"n": allocation.node, "own": own, "lease": int(allocation.lease)}
-    barring |= {"leased": int(_in_leased_node(tx, allocation)), "service": int(allocation.service)}
-    if block_rows(tx, allocation.node) and tx.execute(_barred, barring).first() is not None:
+    own_taint = "" if allocation.tenant is None else f"dedicated={allocation.tenant}"
+    block_params = {"n": allocation.node, "own": own_taint, "lease": int(allocation.lease)}
+    block_params |= {"leased": int(_in_leased_node(tx, allocation)), "service": int(allocation.service)}
+    if block_rows(tx, allocation.node) and tx.execute(_blocking_reason, block_params).first() is not None:
         raise InsufficientCapacity(allocation.node, f"{allocation.node} is no longer schedulable")
-    lacking = missing_label(tx, allocation.node, labels or {})
-    if lacking is not None:
-        raise InsufficientCapacity(allocation.node, f"{allocation.node} no longer has label {lacking}")
+    missing = missing_label(tx, allocation.node, labels or {})
+    if missing is not None:
+        raise InsufficientCapacity(allocation.node, f"{allocation.node} no longer has label {missing}")
     device_bookings.book(tx, allocation)
     required = windows.required(tx, allocation)
     for resource, amount in scalars(allocation):
@@ -180,18 +180,18 @@ def reserve(tx: Tx, allocation: Allocation, labels: Mapping[str, str] | None = N
             _take_amount(tx, allocation.node, resource, amount, required[resource])
     for port in allocation.ports:
         if tx.write(_port, {"node": allocation.node, "port": port, "allocation": allocation.id}).rowcount == 0:
-            raise InsufficientCapacity(allocation.node, f"port {port} of {allocation.node} is already in use")
+            raise InsufficientCapacity(allocation.node, f"port {port} on {allocation.node} is already in use")
     values = {**allocation_values(allocation), "created_at": tx.now}
     ALLOCATIONS.put(tx, _insert, values, allocation, {"timed": allocation.timed})
-    _roll(tx, allocation.pool, {r: (0, a) for r, a in scalars(allocation) if a})
+    _update_rollup(tx, allocation.pool, {r: (0, a) for r, a in scalars(allocation) if a})
     tx.notify(Reserved(allocation, placement_log.log_claim(tx, allocation)))
     for changed in windows.extend(tx, allocation):
         tx.notify(Reserved(changed, placement_log.log_claim(tx, changed)))
 
 
 def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -> None:
-    """The statement checks the free amount again, even if the cached one is enough."""
-    FREE.list(tx, node)  # a cached amount lets the write be deferred
+    """Subtract from the free amount. The statement rechecks it, even if the cached amount is sufficient."""
+    FREE.list(tx, node)  # fill the cache, so that the write can be deferred
     if not FREE.update(
         tx,
         _take,
@@ -199,11 +199,11 @@ def _take_amount(tx: Tx, node: str, resource: str, amount: int, required: int) -
         where=lambda free: free.resource == resource and free.amount >= required,
         change=lambda free: Free(resource, free.amount - amount),
     ):
-        raise InsufficientCapacity(node, f"{node} has not enough free {resource}")
+        raise InsufficientCapacity(node, f"{node} does not have enough free {resource}")
 
 
 def _in_leased_node(tx: Tx, allocation: Allocation) -> bool:
-    """Whether a job belongs to a reservation that has leased the whole node."""
+    """Return True if the job runs inside a reservation that has leased the whole node."""
     if allocation.inside is None:
         return False
     return tx.execute(_leased, {"u": allocation.inside, "n": allocation.node}).first() is not None
@@ -211,28 +211,28 @@ def _in_leased_node(tx: Tx, allocation: Allocation) -> bool:
 
 def release(tx: Tx, allocation_id: str) -> Allocation | None:
     """Remove an allocation and free its capacity. Returns None if it does not exist."""
-    found = find(tx, allocation_id)
-    if found is None:
+    allocation = find(tx, allocation_id)
+    if allocation is None:
         return None
-    device_bookings.free(tx, found)
-    for resource, amount in scalars(found):
+    device_bookings.free(tx, allocation)
+    for resource, amount in scalars(allocation):
         if amount:
-            tx.write(_give, {"n": found.node, "r": resource, "a": amount})
-    tx.write(_free_ports, {"i": found.id})
-    tx.write(_delete, {"i": found.id, "u": found.uid})
-    _roll(tx, found.pool, {r: (0, -a) for r, a in scalars(found) if a})
-    tx.notify(Released(found, placement_log.log_release(tx, found.id)))
-    return found
+            tx.write(_release_amount, {"n": allocation.node, "r": resource, "a": amount})
+    tx.write(_free_ports, {"i": allocation.id})
+    tx.write(_delete, {"i": allocation.id, "u": allocation.uid})
+    _update_rollup(tx, allocation.pool, {r: (0, -a) for r, a in scalars(allocation) if a})
+    tx.notify(Released(allocation, placement_log.log_release(tx, allocation.id)))
+    return allocation
 
 
 def check_vacant(tx: Tx, node: str) -> None:
-    """Raises InsufficientCapacity if a claim stands on the node, so that its machine must not be terminated.
+    """Raise InsufficientCapacity if the node has any allocation, in which case it must not be terminated.
 
-    Those of node services do not count.
+    Allocations of node services are ignored.
     """
-    claim = next((row for row in tx.execute(_listed_on, {"n": node}) if not row.service), None)
-    if claim is not None:
-        raise InsufficientCapacity(node, f"{node} has the claim {claim.id}")
+    allocation = next((row for row in tx.execute(_listed_on, {"n": node}) if not row.service), None)
+    if allocation is not None:
+        raise InsufficientCapacity(node, f"{node} still has allocation {allocation.id}")
 
 
 def find(tx: Tx, allocation_id: str) -> Allocation | None:
@@ -243,49 +243,49 @@ def find(tx: Tx, allocation_id: str) -> Allocation | None:
 def list_allocations(
     tx: Tx, *, uid: str | None = None, node: str | None = None, pool: str | None = None
 ) -> tuple[Allocation, ...]:
-    """Allocations of a resource, of a node, of a pool or of all, by id."""
+    """Return allocations ordered by ID, optionally filtered by owner UID, node or pool."""
     if uid is not None:
-        found = ALLOCATIONS.list(tx, uid)
+        candidates = ALLOCATIONS.list(tx, uid)
     else:
         rows = tx.execute(_listed) if node is None else tx.execute(_listed_on, {"n": node})
-        found = tuple(map(allocation_of, rows))
-    return tuple(a for a in found if pool in (None, a.pool) and node in (None, a.node))
+        candidates = tuple(map(allocation_of, rows))
+    return tuple(a for a in candidates if pool in (None, a.pool) and node in (None, a.node))
 
 
 def list_job_claims(tx: Tx, node: str) -> list[JobClaim]:
-    """Those on a node, without parsing their jobs."""
-    return list(map(JobClaim._make, tx.execute(_job_claims, {"n": node})))
+    """Return the job allocations on a node, without parsing the jobs."""
+    return list(map(JobClaim._make, tx.execute(_job_allocations, {"n": node})))
 
 
-def set_room(tx: Tx, node: str, pool: str, room: dict[str, tuple[int, int]]) -> None:
-    """Set the amounts of a node: resource to (total, claimable). Claims are not affected."""
+def set_room(tx: Tx, node: str, pool: str, amounts: dict[str, tuple[int, int]]) -> None:
+    """Set a node's capacity, given as (total, allocatable) by resource. Allocations are not affected."""
     before = {row.resource: (row.total, row.capacity) for row in tx.execute(_scalars, {"n": node})}
-    if before == room:
+    if before == amounts:
         return
-    for resource, (total, capacity) in room.items():
+    for resource, (total, capacity) in amounts.items():
         tx.write(
             _set_scalar, {"node": node, "resource": resource, "total": total, "capacity": capacity, "allocated": 0}
         )
-    _roll(tx, pool, {r: (capacity - before.get(r, (0, 0))[1], 0) for r, (_, capacity) in room.items()})
-    tx.notify(RoomSet(node, dict(room)))
+    _update_rollup(tx, pool, {r: (capacity - before.get(r, (0, 0))[1], 0) for r, (_, capacity) in amounts.items()})
+    tx.notify(RoomSet(node, dict(amounts)))
 
 
 def drop_node(tx: Tx, node: str, pool: str) -> None:
-    """Delete the amounts, blocks and devices of a node without allocations."""
+    """Delete a node's capacity, blocks and devices. The node must have no allocations."""
     removed = {row.resource: (-row.capacity, -row.allocated) for row in tx.execute(_scalars, {"n": node})}
     tx.write(delete(node_scalars).where(node_scalars.c.node == node))
     tx.write(delete(node_blocks).where(node_blocks.c.node == node))
     device_bookings.set_devices(tx, node, ())
-    _roll(tx, pool, removed)
+    _update_rollup(tx, pool, removed)
 
 
 def room(tx: Tx, node: str) -> dict[str, tuple[int, int, int]]:
-    """The amounts of a node: resource to (total, claimable, claimed)."""
+    """Return a node's (total, allocatable, allocated) amounts by resource."""
     return {row.resource: (row.total, row.capacity, row.allocated) for row in tx.execute(_scalars, {"n": node})}
 
 
 def block(tx: Tx, node: str, reason: str, cause: str = "") -> None:
-    """Block a node for new allocations. A second block with the same reason and cause writes nothing."""
+    """Block new allocations on a node. Repeating a block with the same reason and cause is a no-op."""
     if tx.write(_block, {"node": node, "reason": reason, "cause": cause, "since": tx.now}).rowcount:
         tx.notify(BlocksChanged(node, blocks(tx, node)))
 
@@ -296,48 +296,48 @@ def unblock(tx: Tx, node: str, reason: str, cause: str = "") -> None:
 
 
 def blocks(tx: Tx, node: str) -> tuple[str, ...]:
-    """The reasons why a node takes no new allocations, each once, in their fixed order."""
+    """Return the distinct reasons why a node is unschedulable, in `BLOCK_ORDER`."""
     reasons = {row.reason for row in BLOCKS.list(tx, node)}
     known = [reason for reason in BLOCK_ORDER if reason in reasons]
     return (*known, *sorted(reasons - set(known)))
 
 
 def block_rows(tx: Tx, node: str) -> tuple[Row[Any], ...]:
-    """The reason, cause and start of each block of a node."""
+    """Return the reason, cause and start time of each block on a node."""
     return BLOCKS.list(tx, node)
 
 
 def rollup(tx: Tx, pool: str) -> dict[str, tuple[int, int]]:
-    """The amounts of a pool: resource to (claimable, claimed)."""
+    """Return a pool's (allocatable, allocated) amounts by resource."""
     rows = tx.execute(_rollup, {"p": pool})
     return {row.resource: (row.capacity, row.allocated) for row in rows}
 
 
-def _roll(tx: Tx, pool: str, deltas: dict[str, tuple[int, int]]) -> None:
+def _update_rollup(tx: Tx, pool: str, deltas: dict[str, tuple[int, int]]) -> None:
     for resource, (capacity, allocated) in deltas.items():
         if capacity or allocated:
             tx.defer(_add_rollup, {"pool": pool, "resource": resource, "capacity": capacity, "allocated": allocated})
 
 
 def all_rooms(tx: Tx) -> dict[str, dict[str, tuple[int, int]]]:
-    """The amounts of every node: resource to (total, claimable)."""
-    rooms: dict[str, dict[str, tuple[int, int]]] = {}
+    """Return (total, allocatable) amounts by node and resource."""
+    by_node: dict[str, dict[str, tuple[int, int]]] = {}
     for row in tx.execute(select(node_scalars)):
-        rooms.setdefault(row.node, {})[row.resource] = (row.total, row.capacity)
-    return rooms
+        by_node.setdefault(row.node, {})[row.resource] = (row.total, row.capacity)
+    return by_node
 
 
 def all_blocks(tx: Tx) -> dict[str, tuple[str, ...]]:
-    """The reasons of every blocked node, in their fixed order."""
+    """Return the block reasons of every blocked node, in `BLOCK_ORDER`."""
     names = {row.node for row in tx.execute(select(node_blocks.c.node).distinct())}
     return {name: blocks(tx, name) for name in sorted(names)}
 
 
 def missing_label(tx: Tx, node: str, required: Mapping[str, str]) -> str | None:
-    """The first label that a node lacks, or has with another value, as `KEY` or `KEY=VALUE`."""
-    known = RESOURCES.peek(tx, Ref("node", node))
+    """Return the first required label that the node lacks or has with a different value, as `KEY` or `KEY=VALUE`."""
+    cached = RESOURCES.peek(tx, Ref("node", node))
     for key, value in required.items():
-        found = known.labels.get(key) if known else tx.execute(_value, {"n": node, "k": key}).scalar_one_or_none()
-        if found is None or value not in (ANY_VALUE, found):
+        actual = cached.labels.get(key) if cached else tx.execute(_value, {"n": node, "k": key}).scalar_one_or_none()
+        if actual is None or value not in (ANY_VALUE, actual):
             return key if value == ANY_VALUE else f"{key}={value}"
     return None

@@ -1,4 +1,4 @@
-"""The machines that this server has ordered from providers, and the places that are sold out."""
+"""Cloud instances that rmctl has launched, and the locations that have insufficient capacity."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import InsufficientCapacity
 
 ROUNDING = 1e-6
-"""By which sums of prices may be off."""
+"""Tolerance for floating-point error in sums of prices."""
 MACHINE_FINALIZER = "rmctl/machine"
-"""Kept on a node while its machine may exist."""
+"""Stays on a node for as long as its instance may exist."""
 _insert = prepared(insert(machines))
 _in_tier = prepared(
     select(func.count())
@@ -53,36 +53,40 @@ _put_sold_out = prepared(
         set_={name: _put.excluded[name] for name in ("until", "reason", "code", "wasted_seconds")},
     )
 )
-_past = prepared(delete(sold_out).where(sold_out.c.until <= bindparam("now")))
+_delete_expired = prepared(delete(sold_out).where(sold_out.c.until <= bindparam("now")))
 _forget = prepared(delete(machines).where(machines.c.node == bindparam("n")))
 _forget_sold_out = prepared(delete(sold_out).where(sold_out.c.pool == bindparam("p")))
 
 
 def order(tx: Tx, machine: NewMachine) -> None:
-    """Create the node of a machine, with its capacity. Ordering it again changes nothing.
+    """Create the node and its capacity for an instance that is about to be launched. Repeating the call is a no-op.
 
-    Raises InsufficientCapacity if the tier or the budget of the pool is used up.
+    Raises InsufficientCapacity if the tier's machine limit or the pool's budget would be exceeded.
     """
     ref = Ref("node", machine.node)
     if resources.contains(tx, ref):
         return
     where = {"pool": machine.pool, "tier": machine.tier}
     if machine.most is not None and tx.execute(_in_tier, where).scalar_one() >= machine.most:
-        raise InsufficientCapacity(machine.node, f"tier {machine.tier} has all of its {machine.most} machines")
+        raise InsufficientCapacity(
+            machine.node, f"tier {machine.tier} has reached its limit of {machine.most} machines"
+        )
     if machine.spend is not None and spent(tx, machine.pool) + (machine.price or 0.0) > machine.spend + ROUNDING:
-        raise InsufficientCapacity(machine.node, f"pool {machine.pool} may spend {machine.spend:g} per hour")
+        raise InsufficientCapacity(
+            machine.node, f"pool {machine.pool} would exceed its budget of {machine.spend:g} per hour"
+        )
     _create(tx, machine)
 
 
-def adopt(tx: Tx, machine: NewMachine, order: Effect, provider_id: str, uid: str | None) -> None:
-    """Create the node of a machine that stands already, with the order that launched it. No limit applies."""
+def adopt(tx: Tx, machine: NewMachine, launch: Effect, provider_id: str, uid: str | None) -> None:
+    """Create the node for an existing instance, along with the effect that launched it. Limits are not enforced."""
     node = _create(tx, machine, uid)
-    effects.record(tx, node, order)
-    effects.resolve(tx, node.uid, order.key, adopted=provider_id, reason="")
+    effects.record(tx, node, launch)
+    effects.resolve(tx, node.uid, launch.key, adopted=provider_id, reason="")
 
 
 def _create(tx: Tx, machine: NewMachine, uid: str | None = None) -> Resource[Any, Any]:
-    made = resources.create(
+    node = resources.create(
         tx,
         Ref("node", machine.node),
         machine.spec,
@@ -90,11 +94,13 @@ def _create(tx: Tx, machine: NewMachine, uid: str | None = None) -> Resource[Any
         finalizers=(MACHINE_FINALIZER,),
         uid=uid,
     )
-    ledger.set_room(tx, machine.node, machine.pool, {name: (some, some) for name, some in machine.amounts.items()})
+    ledger.set_room(
+        tx, machine.node, machine.pool, {name: (amount, amount) for name, amount in machine.amounts.items()}
+    )
     device_bookings.set_devices(tx, machine.node, machine.devices)
     slot = {"node": machine.node, "pool": machine.pool, "tier": machine.tier}
     tx.write(_insert, {**slot, "price": machine.price, "ordered_at": tx.now})
-    return made
+    return node
 
 
 def forget(tx: Tx, node: str) -> None:
@@ -102,23 +108,23 @@ def forget(tx: Tx, node: str) -> None:
 
 
 def spent(tx: Tx, pool: str) -> float:
-    """The price per hour of all machines of a pool, as far as it is known."""
+    """Return the total hourly price of a pool's instances, counting unknown prices as zero."""
     return float(tx.execute(_spent, {"pool": pool}).scalar_one())
 
 
 def costs(tx: Tx, pool: str) -> dict[str, TierCost]:
-    """By tier, the price per hour of its machines."""
+    """Return the hourly cost of a pool's instances, by tier."""
     return {row.tier: TierCost(row.per_hour, row.unpriced) for row in tx.execute(_costs, {"pool": pool})}
 
 
 def list_unconnected(tx: Tx) -> tuple[str, ...]:
-    """The names of the launched nodes whose agents have never connected."""
+    """Return the names of the launched nodes whose agents have never connected."""
     return tuple(row.node for row in tx.execute(_unconnected))
 
 
 def avoid(tx: Tx, place: SoldOut) -> None:
-    """Remember for some time that a place has no machine of this type."""
-    tx.write(_past, {"now": tx.now})
+    """Record that a location is out of capacity for an instance type, until the entry expires."""
+    tx.write(_delete_expired, {"now": tx.now})
     tx.write(_put_sold_out, place.__dict__)
 
 

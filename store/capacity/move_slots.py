@@ -1,4 +1,4 @@
-"""The jobs that are moving, or wait to move, within each pool's `maxMoving`."""
+"""Migration slots, which track the jobs that are moving or waiting to move, and enforce each pool's `maxMoving`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.db.tables import move_slots as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import SlotTaken
 
-_around = prepared(
+_related = prepared(
     select(table)
     .where(
         or_(
@@ -42,31 +42,31 @@ _by_uid = prepared(select(table).where(table.c.uid == bindparam("uid")))
 
 
 def around(tx: Tx, pool: str, project: str, bundle: str) -> tuple[MoveSlot, ...]:
-    """The slots of the pool and of the bundle, in the order of their requests."""
+    """Return the slots that belong to the pool or to the bundle, oldest request first."""
     values = {"pool": pool, "project": project, "bundle": bundle}
-    return tuple(map(_slot_of, tx.execute(_around, values)))
+    return tuple(map(_slot_of, tx.execute(_related, values)))
 
 
 def wait(tx: Tx, slot: MoveSlot) -> None:
-    """Queue a job for its move. Repeating the call keeps its place in the line."""
+    """Queue a job for a slot. Repeating the call preserves its position in the queue."""
     tx.write(_upsert, _row(slot, taken=False, since=tx.now))
 
 
-def take(tx: Tx, slot: MoveSlot, most: int) -> None:
-    """Take the slot of a job. Raises SlotTaken if `most` other jobs of its pool are moving."""
+def take(tx: Tx, slot: MoveSlot, max_moving: int) -> None:
+    """Acquire a slot for a job. Raises SlotTaken if `max_moving` other jobs in its pool are already moving."""
     values = _row(slot, taken=True, since=tx.now)
-    if not slot.exempt and tx.execute(_moving, values).scalar_one() >= most:
-        raise SlotTaken(slot.job, f"{most} jobs of pool {slot.pool} are moving")
+    if not slot.exempt and tx.execute(_moving, values).scalar_one() >= max_moving:
+        raise SlotTaken(slot.job, f"{max_moving} jobs in pool {slot.pool} are already moving")
     tx.write(_upsert, values)
 
 
 def free(tx: Tx, uid: str) -> None:
-    """Remove the slot of a job, and wake those that may have waited for it."""
-    own = tx.execute(_by_uid, {"uid": uid}).first()
-    if own is None:
+    """Release a job's slot, and enqueue the jobs that may be waiting for it."""
+    slot = tx.execute(_by_uid, {"uid": uid}).first()
+    if slot is None:
         return
     tx.write(_remove, {"uid": uid})
-    for other in around(tx, own.pool, own.project, own.bundle):
+    for other in around(tx, slot.pool, slot.project, slot.bundle):
         if not other.taken:
             queue.enqueue(tx, other.job)
 

@@ -1,4 +1,4 @@
-"""The log of devices and claims, from which a replay restores what the placer saw."""
+"""A log of device and allocation changes, from which a replay reconstructs the placer's input."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ _newest = (
 
 
 def log_devices(tx: Tx, node: str, devices: Iterable[Device]) -> int:
-    """Log the devices of a node, and return the number of the entry."""
+    """Log a node's devices, and return the entry number."""
     listed = [allocation_rows.device_values(node, position, device) for position, device in enumerate(devices)]
     return _add(tx, DEVICES, node, canonical(listed))
 
 
 def log_claim(tx: Tx, allocation: Allocation) -> int:
-    """Log a new or changed claim, and return the number of the entry."""
+    """Log a new or changed allocation, and return the entry number."""
     return _add(tx, CLAIM, allocation.id, json_text(allocation_rows.allocation_values(allocation)))
 
 
 def log_release(tx: Tx, allocation: str) -> int:
-    """Log the end of a claim, and return the number of the entry."""
+    """Log the release of an allocation, and return the entry number."""
     return _add(tx, CLAIM, allocation, "")
 
 
@@ -54,29 +54,29 @@ def head(tx: Tx) -> int:
 
 
 def devices_at(tx: Tx, number: int) -> dict[str, tuple[Device, ...]]:
-    """The devices of each node as of an entry."""
-    found = {}
+    """Return each node's devices as of entry `number`."""
+    by_node = {}
     for node, rows in _at(tx, DEVICES, number):
-        found[node] = tuple(map(allocation_rows.device_of, sorted(rows, key=lambda row: row["position"])))
-    return found
+        by_node[node] = tuple(map(allocation_rows.device_of, sorted(rows, key=lambda row: row["position"])))
+    return by_node
 
 
 def claims_at(tx: Tx, number: int) -> tuple[Allocation, ...]:
-    """All claims as of an entry."""
+    """Return all allocations as of entry `number`."""
     rows = (SimpleNamespace(**row) for _, row in _at(tx, CLAIM, number))
     return tuple(map(allocation_rows.allocation_of, rows))
 
 
 def compact(tx: Tx) -> int:
-    """Delete the entries from before the oldest revision that no replay needs. Returns their number.
+    """Delete entries that were superseded or released before the oldest retained revision, and return their count.
 
-    The newest entry is kept, so that its number is not used again.
+    The newest entry is always retained, so that its number is never reused.
     """
     newer, oldest = placement_log.alias(), changes.oldest(tx)
     same = and_(newer.c.kind == placement_log.c.kind, newer.c.name == placement_log.c.name)
-    later = select(newer.c.id).where(same, newer.c.id > placement_log.c.id, newer.c.revision < oldest).exists()
-    over = and_(placement_log.c.document == "", placement_log.c.revision < oldest)
-    return int(tx.write(delete(placement_log).where(or_(later, over), placement_log.c.id < head(tx))).rowcount)
+    superseded = select(newer.c.id).where(same, newer.c.id > placement_log.c.id, newer.c.revision < oldest).exists()
+    released = and_(placement_log.c.document == "", placement_log.c.revision < oldest)
+    return int(tx.write(delete(placement_log).where(or_(superseded, released), placement_log.c.id < head(tx))).rowcount)
 
 
 def _add(tx: Tx, kind: str, name: str, document: str) -> int:

@@ -1,4 +1,4 @@
-"""Reservations that make room for another one, and their jobs, which keep their capacity until they have stopped."""
+"""Preempts reservations in favor of another. Their jobs keep their capacity until they have stopped."""
 
 from __future__ import annotations
 
@@ -31,38 +31,39 @@ _book_until = prepared(
 
 
 def vacate(tx: Tx, uid: str, at: float) -> tuple[Allocation, ...]:
-    """End the bookings of a reservation at an instant, and the time of the jobs inside of it.
+    """End a reservation's bookings, and the allocations of the jobs inside it, at time `at`.
 
-    A booking that would be over by then, or would not have begun, is released. Returns the claims of the jobs.
+    Bookings that would not have started by then are released, as are all bookings if `at` has already passed.
+    Returns the job allocations that were shortened.
     """
     booked = ledger.list_allocations(tx, uid=uid)
-    nodes = dict.fromkeys(one.node for one in booked)
+    nodes = dict.fromkeys(booking.node for booking in booked)
     jobs = [allocation_of(row) for node in nodes for row in tx.execute(_users, {"u": uid, "n": node}).all()]
-    for one in booked:
-        if at <= tx.now or (one.starts_at is not None and one.starts_at >= at):
-            ledger.release(tx, one.id)
-        elif _lasts_beyond(one, at):
-            _store(tx, replace(one, ends_at=at))
+    for booking in booked:
+        if at <= tx.now or (booking.starts_at is not None and booking.starts_at >= at):
+            ledger.release(tx, booking.id)
+        elif _lasts_beyond(booking, at):
+            _store(tx, replace(booking, ends_at=at))
     changed = tuple(replace(job, ends_at=at) for job in jobs if _lasts_beyond(job, at))
     for job in changed:
         _store(tx, job)
     return changed
 
 
-def absorb(tx: Tx, uid: str, claims: Iterable[str]) -> None:
-    """Move jobs whose time is over into another reservation. Others, and unknown ones, stay as they are."""
-    for name in claims:
-        claim = ledger.find(tx, name)
-        if claim is not None and not _lasts_beyond(claim, tx.now):
-            _store(tx, replace(claim, inside=uid))
+def absorb(tx: Tx, uid: str, allocation_ids: Iterable[str]) -> None:
+    """Move expired job allocations into another reservation. Unexpired and unknown allocations are ignored."""
+    for allocation_id in allocation_ids:
+        allocation = ledger.find(tx, allocation_id)
+        if allocation is not None and not _lasts_beyond(allocation, tx.now):
+            _store(tx, replace(allocation, inside=uid))
 
 
-def _lasts_beyond(claim: Allocation, at: float) -> bool:
-    return claim.ends_at is None or claim.ends_at > at
+def _lasts_beyond(allocation: Allocation, at: float) -> bool:
+    return allocation.ends_at is None or allocation.ends_at > at
 
 
-def _store(tx: Tx, claim: Allocation) -> None:
-    tx.write(_change, {"i": claim.id, "e": claim.ends_at, "u": claim.inside, "o": claim.uid})
-    if claim.devices:
-        tx.write(_book_until, {"a": claim.id, "e": claim.ends_at})
-    tx.notify(Reserved(claim, placement_log.log_claim(tx, claim)))
+def _store(tx: Tx, allocation: Allocation) -> None:
+    tx.write(_change, {"i": allocation.id, "e": allocation.ends_at, "u": allocation.inside, "o": allocation.uid})
+    if allocation.devices:
+        tx.write(_book_until, {"a": allocation.id, "e": allocation.ends_at})
+    tx.notify(Reserved(allocation, placement_log.log_claim(tx, allocation)))

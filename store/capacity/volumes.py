@@ -1,6 +1,6 @@
 """Finds the jobs whose named volumes are on a node.
 
-A stopped job has no claim there, so the ledger does not know.
+The ledger cannot answer this, because a stopped job has no allocation.
 """
 
 from __future__ import annotations
@@ -21,6 +21,6 @@ _mentioning = prepared(
 
 
 def list_jobs_on(tx: Tx, node: str) -> tuple[Job, ...]:
-    """Scans all jobs, but parses only those whose status mentions the node. Raises Corrupt rather than miss one."""
+    """Scan all jobs, parsing only those whose status mentions the node. Raises Corrupt instead of skipping a job."""
     jobs = map(resource_rows.resource_of, tx.execute(_mentioning, {"pattern": f'%"{node}"%'}))
     return tuple(job for job in jobs if isinstance(job, Job) and job.volume_node == node)

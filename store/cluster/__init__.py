@@ -1,1 +1,1 @@
-"""Several servers on one database: their leases, the nodes that each one serves, and the commits of the others."""
+"""Support for multiple servers on one database: leases, agent stream ownership, and the shared commit log."""

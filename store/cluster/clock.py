@@ -1,4 +1,4 @@
-"""The clock of the database, which all of its servers go by, so that no lease depends on two clocks."""
+"""The database clock. All servers use it, so that leases are not affected by clock skew."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from collections.abc import Callable
 
 
 class DatabaseClock:
-    """Runs with the monotonic clock of this machine between two readings of the database."""
+    """Tracks the database's time, using the local monotonic clock between readings."""
 
     def __init__(self, monotonic: Callable[[], float], now: float) -> None:
         self._monotonic = monotonic
         self._offset = now - monotonic()
 
     def now(self) -> float:
-        """Unix seconds."""
+        """Return the current time in Unix seconds."""
         return self._monotonic() + self._offset
 
     def adjust(self, read: Callable[[], float]) -> None:
-        """Change the clock as little as the reading requires. It was taken at some point of a call of any length."""
+        """Apply the smallest correction consistent with a reading, which may have been taken at any point in `read`."""
         before = self._monotonic()
         reading = read()
         self._offset = min(max(self._offset, reading - self._monotonic()), reading - before)

@@ -1,4 +1,4 @@
-"""The log of commits with their notes, from which each server learns what the others have written."""
+"""The commit log, from which each server reads the notifications for other servers' writes."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ _trim = prepared(delete(table).where(table.c.number < bindparam("n")))
 
 
 class Position(NamedTuple):
-    """A commit. Its number is given again if the database loses it, but then most likely to another server."""
+    """Identifies a commit. If the database loses a commit, its number is reused, but probably by another server."""
 
     number: int = 0
     server: str = ""
 
 
 def head(tx: Tx) -> int:
-    """The number of the newest commit, 0 if there is none."""
+    """Return the number of the newest commit, or 0 if there is none."""
     return int(tx.execute(_head).scalar_one())
 
 
@@ -38,16 +38,16 @@ def position(tx: Tx, number: int) -> Position:
     return Position(number, tx.execute(_server, {"n": number}).scalar_one_or_none() or "")
 
 
-def append(tx: Tx, after: Position, notes: str) -> Position:
-    tx.write(_insert, {"number": after.number + 1, "server": tx.server, "notes": notes})
+def append(tx: Tx, after: Position, encoded_notifications: str) -> Position:
+    tx.write(_insert, {"number": after.number + 1, "server": tx.server, "notes": encoded_notifications})
     return Position(after.number + 1, tx.server)
 
 
 def since(tx: Tx, known: Position) -> tuple[Position, list[str]]:
-    """The newest commit, and the notes of those after `known`. Raises OutOfStep if the log does not continue it."""
+    """Return the newest position and the notifications after `known`. Raises OutOfStep on a gap or a divergence."""
     rows = tx.execute(_from, {"n": known.number}).all()
     if rows and rows[0].number > max(known.number, 1):
-        raise OutOfStep("this server was away too long to catch up with the others: start it again")
+        raise OutOfStep("this server was offline too long to catch up with the others: restart it")
     if known.number and (not rows or rows[0].server != known.server):
         raise OutOfStep("the database has lost changes that this server has seen: it was restored, or has failed over")
     newest = Position(rows[-1].number, rows[-1].server) if rows else known

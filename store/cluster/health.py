@@ -1,4 +1,4 @@
-"""Whether a server can write to its shared database, and why not."""
+"""Tracks whether a server can write to its shared database, and if not, why."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ TIMEOUT_SECONDS = 10.0
 
 
 class Health:
-    """Remembers the latest failure of the writer until the next success, and logs each change.
+    """Retains the writer's latest failure until the next success, and logs each transition.
 
-    After a timeout it is also a circuit breaker: calls fail immediately, instead of queueing up to wait for one timeout
-    each, until the writer's probe succeeds.
+    After a timeout it also acts as a circuit breaker: until the writer's probe succeeds, calls fail immediately instead
+    of queueing up and timing out one after another.
     """
 
     def __init__(self, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         self.timeout_seconds = timeout_seconds
-        """The deadline of each call to the database."""
+        """The timeout for each database call."""
         self.problem = ""
-        """Empty while writes succeed."""
+        """The latest error message, or an empty string while writes succeed."""
         self.writes_suspended = False
         self._reads_suspended = False
         self._lock = Lock()
@@ -53,12 +53,12 @@ class Health:
             self._set_problem("")
 
     def refusal(self) -> Failed | None:
-        """The error for a write that must not be attempted now."""
+        """Return the error to fail a write with if writes are suspended, otherwise None."""
         with self._lock:
             return Failed(self.problem) if self.writes_suspended else None
 
     def check_reads(self) -> None:
-        """Raises Failed while reads are suspended."""
+        """Raise Failed if reads are suspended."""
         with self._lock:
             if self._reads_suspended:
                 raise Failed(self.problem)

@@ -1,4 +1,4 @@
-"""The notes of a commit as text, for the other servers."""
+"""Serializes a commit's notifications for the other servers."""
 
 from __future__ import annotations
 
@@ -15,41 +15,41 @@ from rmctl.store.notifications import KeyDue, ResourceDeleted, ResourceWritten, 
 from rmctl.store.resource_rows import AnyResource, resource_of, row_of, with_texts
 
 
-def encode(notes: Sequence[object]) -> str:
-    """Empty if no note concerns other servers. Versions of a resource share their texts."""
+def encode(batch: Sequence[object]) -> str:
+    """Serialize notifications, deduplicating spec and status JSON. Returns "" if none is relevant to other servers."""
     texts: dict[str, int] = {}
     entries: list[tuple[str, Any]] = []
-    revisions = [note for note in notes if isinstance(note, RevisionAdded)]
-    for note in (*filter(_concerns_others, notes), *revisions[-1:]):
-        match note:
+    revisions = [notification for notification in batch if isinstance(notification, RevisionAdded)]
+    for notification in (*filter(_should_broadcast, batch), *revisions[-1:]):
+        match notification:
             case ResourceWritten(resource=resource, before=before):
                 value: Any = [_row(resource, texts), None if before is None else _row(before, texts)]
             case ResourceDeleted(resource=resource, revision=revision):
                 value = [_row(resource, texts), revision]
             case _:
-                value = _adapter(type(note).__name__).dump_python(note)
-        entries.append((type(note).__name__, value))
+                value = _adapter(type(notification).__name__).dump_python(notification)
+        entries.append((type(notification).__name__, value))
     return json.dumps([list(texts), entries], separators=(",", ":")) if entries else ""
 
 
 def decode(text: str) -> list[object]:
     texts, entries = json.loads(text)
-    notes: list[object] = []
+    batch: list[object] = []
     for name, value in entries:
         if name == ResourceWritten.__name__:
-            notes.append(ResourceWritten(_resource(value[0], texts), value[1] and _resource(value[1], texts)))
+            batch.append(ResourceWritten(_resource(value[0], texts), value[1] and _resource(value[1], texts)))
         elif name == ResourceDeleted.__name__:
-            notes.append(ResourceDeleted(_resource(value[0], texts), value[1]))
+            batch.append(ResourceDeleted(_resource(value[0], texts), value[1]))
         else:
-            notes.append(_adapter(name).validate_python(value))
-    return notes
+            batch.append(_adapter(name).validate_python(value))
+    return batch
 
 
-def _concerns_others(note: object) -> bool:
-    """The server that wakes a built-in key reconciles it; if it dies first, the others find the key when they poll."""
-    if isinstance(note, KeyDue):
-        return queue.lane_of(note.ref) != queue.MAIN
-    return type(note).__module__ == notifications.__name__ and not isinstance(note, RevisionAdded)
+def _should_broadcast(notification: object) -> bool:
+    """Built-in keys are reconciled by the server that enqueues them. If it dies, the others find them by polling."""
+    if isinstance(notification, KeyDue):
+        return queue.lane_of(notification.ref) != queue.MAIN
+    return type(notification).__module__ == notifications.__name__ and not isinstance(notification, RevisionAdded)
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Secrets of servers that share a database: it has the values encrypted, and only the servers have the key."""
+"""Secret storage for a shared database, which holds encrypted values. Only the servers have the key."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ NONCE_BYTES = 12
 
 
 class SealedSecrets(SecretFiles):
-    """Values are stored under the id of their key, so that a server with a wrong key can destroy none."""
+    """Stores values under the ID of their encryption key, so that a server with the wrong key cannot overwrite any."""
 
     def __init__(self, store: Store, folder: Path, token: Callable[[], str]) -> None:
         super().__init__(folder, token)
         self._store = store
 
     def join(self, tx: Tx) -> None:
-        """Check the key of this server, and seal the values that it had in files. Raises Refused."""
-        path, known = self._folder / "key", meta.find(tx, SEALING_KEY)
-        if known is not None and not path.exists():
-            raise Refused(f"{path} is missing: copy it from another server of this database")
-        others = [one for one in servers.list_live(tx) if not one.is_overdue(tx.now)]
-        if known not in (None, self._key_id()) and others:
+        """Verify this server's key, and encrypt its file-based secrets into the database. Raises Refused."""
+        path, stored_key_id = self._folder / "key", meta.find(tx, SEALING_KEY)
+        if stored_key_id is not None and not path.exists():
+            raise Refused(f"{path} is missing: copy it from another server that uses this database")
+        others = [server for server in servers.list_live(tx) if not server.is_overdue(tx.now)]
+        if stored_key_id not in (None, self._key_id()) and others:
             raise Refused(f"{path} differs from the key of server {others[0].name}: copy that file")
         meta.put(tx, SEALING_KEY, self._key_id())
-        for one in secrets.list_all(tx):
-            value = super().value(one.project, one.name, one.key)
-            if value is not None and self.digest(value) == one.digest:
-                self._seal(tx, self._entry(one.project, one.name, one.key), value)
+        for secret in secrets.list_all(tx):
+            value = super().value(secret.project, secret.name, secret.key)
+            if value is not None and self.digest(value) == secret.digest:
+                self._seal(tx, self._entry(secret.project, secret.name, secret.key), value)
 
     def move_to_files(self) -> None:
-        """For a backup from PostgreSQL that was restored into a data folder. Does nothing without the right key."""
+        """Decrypt secrets into files after a PostgreSQL backup is restored to SQLite. A no-op without the right key."""
         with self._store.read() as tx:
             if meta.find(tx, SEALING_KEY) != self._key_id():
                 return
-            for one in secrets.list_all(tx):
-                value = self._unseal(tx, self._entry(one.project, one.name, one.key))
+            for secret in secrets.list_all(tx):
+                value = self._unseal(tx, self._entry(secret.project, secret.name, secret.key))
                 if value is not None:
-                    super().put(one.project, one.name, one.key, value)
+                    super().put(secret.project, secret.name, secret.key, value)
         self._store.write(lambda tx: (self._remove_all(tx, self._entry("")), meta.remove(tx, SEALING_KEY)))
 
     def value(self, project: str, name: str, key: str) -> str | None:
@@ -70,19 +70,19 @@ class SealedSecrets(SecretFiles):
         self._store.write(lambda tx: meta.remove(tx, entry) if key else self._remove_all(tx, entry))
         super().remove(project, name, key)
 
-    def share(self, name: str, own: str) -> str:
-        """A secret of the servers themselves: the one that the first of them has offered."""
+    def share(self, name: str, candidate: str) -> str:
+        """Return a secret shared by all servers. The first server to call this sets it to its `candidate`."""
 
-        def agree(tx: Tx) -> str:
-            first = self._unseal(tx, self._entry(name))
-            if first is None:
-                self._seal(tx, self._entry(name), own)
-            return first or own
+        def get_or_create(tx: Tx) -> str:
+            existing = self._unseal(tx, self._entry(name))
+            if existing is None:
+                self._seal(tx, self._entry(name), candidate)
+            return existing or candidate
 
-        return self._store.write(agree)
+        return self._store.write(get_or_create)
 
     def _key_id(self) -> str:
-        return self.digest("\0key id")  # no value has a null character, so no digest of a value is this one
+        return self.digest("\0key id")  # values cannot contain NUL, so this cannot collide with a value's digest
 
     def _entry(self, *path: str) -> str:
         return "/".join(("sealed", self._key_id(), *path))

@@ -1,4 +1,4 @@
-"""The servers of a shared store, whose claims end with their leases."""
+"""Server leases in a shared store. A server's claims are released when its lease expires."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.db.transaction import Tx
 
 LEASE_SECONDS = 10.0
 KEPT_SECONDS = 900.0
-"""For so long a lost server is listed, and can catch up with the commits that it has missed."""
+"""How long a lost server stays listed, and can still catch up on the commits that it missed."""
 _all = prepared(select(table).order_by(table.c.started_at, table.c.id))
 _put = insert(table)
 _renew = prepared(
@@ -28,17 +28,17 @@ _renew = prepared(
 
 @dataclass(frozen=True)
 class Server:
-    """One run of a server process. Instants are unix seconds by the clock of the database."""
+    """One run of a server process. Times are Unix seconds on the database clock."""
 
     id: str
     name: str
     address: str
-    """Where agents and the other servers reach it."""
+    """The address at which agents and other servers reach this server."""
     version: str
     started_at: float
     renewed_at: float = 0.0
     position: int = 0
-    """The newest commit that it had read then."""
+    """The newest commit that the server had read when it last renewed its lease."""
     lost_at: float | None = None
 
     def is_overdue(self, now: float) -> bool:
@@ -46,7 +46,7 @@ class Server:
 
 
 def list_all(tx: Tx) -> tuple[Server, ...]:
-    """The oldest first, lost ones included."""
+    """Return all servers, including lost ones, oldest first."""
     return tuple(Server(**row._mapping) for row in tx.execute(_all))
 
 
@@ -55,7 +55,7 @@ def list_live(tx: Tx) -> tuple[Server, ...]:
 
 
 def leads(tx: Tx) -> bool:
-    """Whether this server does the periodic work that one is enough for: it is the oldest, or the only one."""
+    """Return True if this server is the leader, which runs singleton periodic work. The oldest live server leads."""
     return not tx.server or [server.id for server in list_live(tx)[:1]] == [tx.server]
 
 
@@ -64,12 +64,12 @@ def has_own_lease_expired(tx: Tx) -> bool:
 
 
 def renew(tx: Tx, server: Server, position: int) -> None:
-    """Take a lease, or extend it."""
+    """Acquire or extend a lease."""
     tx.write(_renew, asdict(server) | {"renewed_at": tx.now, "position": position, "lost_at": None})
 
 
 def expire_overdue(tx: Tx) -> tuple[Server, ...]:
-    """Leave the work of servers whose lease is over to the others, and return those servers."""
+    """Mark servers with expired leases as lost, release their work, and return them."""
     overdue = tuple(server for server in list_live(tx) if server.id != tx.server and server.is_overdue(tx.now))
     for server in overdue:
         _release(tx, server.id)
@@ -83,9 +83,9 @@ def leave(tx: Tx) -> None:
 
 
 def trim(tx: Tx) -> None:
-    """Delete the servers that were lost long ago, and the commits that all others have read.
+    """Delete servers that were lost long ago, and commits that every remaining server has read.
 
-    A lost server may have woken for a moment, and taken a node or a run. Those have no time limit of their own.
+    A lost server may have resumed briefly and claimed a node or a run. Those claims never expire, so release them here.
     """
     for server in list_all(tx):
         if server.lost_at is not None:

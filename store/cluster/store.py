@@ -1,4 +1,4 @@
-"""A store that several servers have open."""
+"""A store shared by multiple servers."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from rmctl.store.store import Store
 
 POLL_SECONDS = 1.0
 GATHER_SECONDS = 0.01
-"""The least time between two looks at the commits of other servers."""
+"""The minimum interval between reads of other servers' commits."""
 
 
 class SharedStore(Store):
-    """Follows the commits of the other servers, so that the parts of a server need not know who has written."""
+    """Follows other servers' commits, so that components see the same notifications whichever server wrote."""
 
     writer: SharedWriter
 
@@ -40,7 +40,7 @@ class SharedStore(Store):
         self.server = f"{environment.random().getrandbits(64):016x}"
         self.on_out_of_step: Callable[[OutOfStep], None] = lambda _error: None
         """Called if this server can never write again."""
-        self._news = environment.signal()
+        self._commit_signal = environment.signal()
         self._closing = environment.signal()
         self._follower: Task | None = None
         super().__init__(engine, environment, watches, folder=folder, lock=lock)
@@ -73,13 +73,13 @@ class SharedStore(Store):
         return self.writer.snapshot()
 
     def notice_commit(self) -> None:
-        """Read the commits of other servers soon. Any thread may call it."""
-        self._news.set()
+        """Schedule a read of other servers' commits. Safe to call from any thread."""
+        self._commit_signal.set()
 
     def _follow(self) -> None:
         while not self._closing.wait(GATHER_SECONDS):
-            self._news.wait(POLL_SECONDS)
-            self._news.clear()
+            self._commit_signal.wait(POLL_SECONDS)
+            self._commit_signal.clear()
             try:
                 if self._closing.is_set():
                     return
@@ -90,12 +90,12 @@ class SharedStore(Store):
             except OutOfStep as error:
                 self.on_out_of_step(error)
                 return
-            except StoreError:  # the database is away, or the store is closing
+            except StoreError:  # the database is unreachable, or the store is closing
                 continue
 
     def close(self) -> None:
         self._closing.set()
-        self._news.set()
+        self._commit_signal.set()
         if self._follower is not None:
             self._follower.join(POLL_SECONDS)
         super().close()

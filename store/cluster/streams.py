@@ -1,6 +1,6 @@
-"""Which server has the stream of each node: only that one sends it orders and stores its reports.
+"""Tracks which server owns each node's agent stream. Only the owner sends the node commands and stores its reports.
 
-A store with one server keeps no such rows.
+A single-server store has no such rows.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from rmctl.store.errors import StreamMoved
 from rmctl.store.notifications import StreamOwned
 
 SILENT_SECONDS = 30.0
-"""After so long without a heartbeat any Hello is accepted: the uptime of a machine goes back with a snapshot."""
+"""After this long without a heartbeat, any Hello is accepted: restoring a VM snapshot resets a machine's uptime."""
 _server = prepared(select(table.c.server).where(table.c.node == bindparam("n")))
 _find = prepared(
     select(table, node_facts.c.boot_id, node_facts.c.last_heartbeat)
@@ -32,9 +32,9 @@ _disconnect = prepared(update(node_facts).where(_unserved, node_facts.c.connecte
 
 
 def find_server(tx: Tx, node: str) -> str | None:
-    """The id of the server that the node is connected to."""
-    found: str | None = tx.execute(_server, {"n": node}).scalar_one_or_none()
-    return found
+    """Return the ID of the server that the node is connected to."""
+    server: str | None = tx.execute(_server, {"n": node}).scalar_one_or_none()
+    return server
 
 
 def is_here(tx: Tx, node: str) -> bool:
@@ -42,7 +42,7 @@ def is_here(tx: Tx, node: str) -> bool:
 
 
 def check_here(tx: Tx, node: str) -> None:
-    """Raises StreamMoved."""
+    """Raise StreamMoved unless this server owns the node's stream."""
     if not is_here(tx, node):
         raise StreamMoved(node)
 
@@ -53,11 +53,11 @@ def count_by_server(tx: Tx) -> dict[str, int]:
 
 
 def take(tx: Tx, node: str, boot_id: str, uptime: float) -> None:
-    """Record the Hello of a node, before its facts are stored. `uptime` is 0 if the agent has not sent it.
+    """Take ownership of a node's stream on Hello, before its facts are stored. `uptime` is 0 if the agent omitted it.
 
-    A stalled server may read a Hello long after the agent has gone to another server, and its list of instances would
-    then undo newer reports. Raises StreamMoved if the Hello is older than the last one, or if their order is unknown
-    while another server still hears the node.
+    A stalled server may read a Hello long after the agent has moved to another server, and its instance list would then
+    overwrite newer reports. Raises StreamMoved if the Hello is older than the previous one, or if their order is
+    unknown and another server is still receiving the node's heartbeats.
     """
     if not tx.server:
         return
@@ -78,13 +78,13 @@ def release(tx: Tx, node: str) -> None:
 
 
 def keep_disconnected(tx: Tx) -> None:
-    """After heartbeats: one that a lost server stores late does not connect its node."""
+    """Call after storing heartbeats, so that a late write from a lost server does not mark a node as connected."""
     if tx.server:
         tx.write(_disconnect, {"connected": 0})
 
 
 def release_of(tx: Tx, server: str) -> None:
-    """Disconnect the nodes of a server. Their silence counts from now, since nobody could hear them."""
+    """Disconnect a server's nodes. Their heartbeat timeout restarts now, since no server was receiving heartbeats."""
     served = select(table.c.node).where(table.c.server == server)
     nodes = tx.execute(served.order_by(table.c.node)).scalars().all()
     if not nodes:

@@ -1,15 +1,15 @@
-"""The writer of a database that other servers write to as well."""
+"""The writer for a database that is shared with other servers."""
 
-# How servers take turns
+# Write protocol
 #
-# 1. A write transaction begins with the lock that all servers share.
-# 2. It reads the commits of other servers since its last one. Followers get their notes, and the rows in memory are
-#    dropped. From here on the server knows all that a sole writer would know, and the transaction runs as usual.
-# 3. It appends its own notes to the log of commits. COMMIT frees the lock without waiting for the disk.
-# 4. The flush makes this commit and all before it durable. Only then do listeners and callers hear of any of them.
+# 1. A write transaction begins by taking the lock that all servers share.
+# 2. It reads the commits that other servers have made since its last one, passes their notifications to followers, and
+#    clears the cache. The server now has the same state as a sole writer would, and the transaction runs as usual.
+# 3. It appends its own notifications to the commit log. COMMIT releases the lock without waiting for the disk.
+# 4. The flush makes this commit and all earlier ones durable. Only then are listeners and callers notified.
 #
-# If the connection is lost during 3 or 4, the log of commits says later whether the transaction was stored. Its
-# callers wait for that answer however long it takes: an error would tell them that nothing is stored.
+# If the connection is lost during step 3 or 4, the commit log later shows whether the transaction was stored. Callers
+# wait for that outcome indefinitely, because an error would imply that nothing was stored.
 #
 # Once a call has missed its deadline, all other writes fail without being attempted, until `probe` succeeds.
 
@@ -29,26 +29,26 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, OutOfStep, TransactionLost
 
 BEHIND_SECONDS = 2.0
-"""After so long without a transaction, a server catches up before it takes the lock: that may take a while."""
+"""After this long without a transaction, a server catches up before taking the lock, since catching up may be slow."""
 RECONNECT_SECONDS = 0.25
 
 
 class SharedConnection(PinnedConnection):
-    """The connection of one of several servers. These defaults suit a database whose COMMIT is durable."""
+    """One server's connection to a shared database. The default methods assume that COMMIT is durable."""
 
     def has_written(self) -> bool:
-        """False only if the open transaction has changed nothing."""
+        """Return False only if the open transaction has made no changes."""
         return True
 
     def announce(self) -> None:
-        """Let the other servers know once the open transaction is committed."""
+        """Notify the other servers when the open transaction commits."""
 
     def flush(self) -> None:
-        """Make every commit durable that this connection has made or seen. Never connects again."""
+        """Ensure that every commit this connection has made or seen is durable. Never reconnects."""
 
 
 class SharedWriter(Writer):
-    """Followers, hooks and listeners get the notes of every server, in the order of the commits."""
+    """Delivers the notifications of all servers to followers, hooks and listeners, in commit order."""
 
     _connection: SharedConnection
 
@@ -65,13 +65,13 @@ class SharedWriter(Writer):
         connection.begin(writing=True)
         tx = self._transaction()
         self.published = commits.position(tx, commits.head(tx))
-        """The newest commit that listeners have got. It is durable."""
+        """The newest commit delivered to listeners. It is always durable."""
         connection.rollback()
         connection.flush()
         self._read = self.published
-        """The newest commit that followers have got."""
+        """The newest commit delivered to followers."""
         self._foreign: list[object] = []
-        """The notes between both."""
+        """The notifications from the commits between `published` and `_read`."""
         self._begun_at = environment.monotonic()
 
     def write_all(self, functions: Sequence[Callable[[Tx], Any]]) -> list[Request]:
@@ -86,13 +86,13 @@ class SharedWriter(Writer):
             super()._commit(requests)
 
     def _refuse(self, requests: Sequence[Request]) -> bool:
-        """Fail the requests if writes are suspended. Returns whether they are."""
-        refusal = self._health.refusal()
-        if refusal is None:
+        """If writes are suspended, fail the requests and return True."""
+        error = self._health.refusal()
+        if error is None:
             return False
         self.failed_at = self._environment.monotonic()
         for request in requests:
-            request.error = Failed(str(refusal))
+            request.error = Failed(str(error))
         return True
 
     def probe(self) -> None:
@@ -113,7 +113,7 @@ class SharedWriter(Writer):
 
     @contextmanager
     def snapshot(self) -> Iterator[Tx]:
-        """Catch up with the other servers without the lock, and show the state that followers have then.
+        """Catch up with other servers without taking the lock, and yield a snapshot that matches the followers' state.
 
         Raises Failed.
         """
@@ -125,28 +125,28 @@ class SharedWriter(Writer):
 
     @contextmanager
     def _exclusively(self) -> Iterator[None]:
-        """Use the writer's connection between two writes. Raises Failed."""
+        """Borrow the writer's connection between writes. Raises Failed."""
         with self.publishing:
             try:
                 with self._rolled_back_on_error():
                     yield
             except TransactionLost as lost:
-                self._note_failure(lost)
+                self._record_failure(lost)
                 raise (lost.__cause__ or lost) from None
 
     def catch_up(self) -> bool:
-        """Returns whether a hook waits for a transaction. Raises Failed."""
+        """Read other servers' commits, and return True if a hook needs a transaction. Raises Failed."""
         with self.snapshot():
             return any(hook.applies(()) for hook in self._hooks)
 
-    def _note_failure(self, lost: TransactionLost) -> None:
-        super()._note_failure(lost)
+    def _record_failure(self, lost: TransactionLost) -> None:
+        super()._record_failure(lost)
         if isinstance(lost.__cause__, Failed):
             self._health.record_failure(lost.__cause__)
 
     def _begin(self) -> None:
-        if refusal := self._health.refusal():
-            raise TransactionLost from refusal
+        if error := self._health.refusal():
+            raise TransactionLost from error
         if self._followed or self._environment.monotonic() - self._begun_at > BEHIND_SECONDS:
             self._connection.begin(writing=False)
             self._read_foreign()
@@ -159,48 +159,48 @@ class SharedWriter(Writer):
             newest, texts = commits.since(self._transaction(), self._read)
         except OutOfStep as error:
             raise TransactionLost from error
-        notes = [note for text in texts for note in note_texts.decode(text)]
+        notifications = [notification for text in texts for notification in note_texts.decode(text)]
         if newest != self._read:
             self._read, self._cache = newest, Cache()
-            self._foreign += notes
+            self._foreign += notifications
         if self._followed:
             self._reload_followers()
-        elif notes:
-            self._tell_followers(notes)
+        elif notifications:
+            self._notify_followers(notifications)
             self._followed = False
-        for hook in self._hooks if notes else ():
-            hook.applies(notes)
+        for hook in self._hooks if notifications else ():
+            hook.applies(notifications)
         self._begun_at = self._environment.monotonic()
 
-    def _store(self, notes: Sequence[object]) -> None:
-        text = note_texts.encode(notes)
+    def _store(self, notifications: Sequence[object]) -> None:
+        text = note_texts.encode(notifications)
         if not text and not self._connection.has_written():
             self._connection.commit()
             self._flush_foreign()
             return
-        own = commits.append(self._transaction(), self._read, text)
+        position = commits.append(self._transaction(), self._read, text)
         if text:
             self._connection.announce()
         try:
             self._connection.commit()
             self._connection.flush()
         except self._connection.errors:
-            if not self._was_stored(own):
+            if not self._was_stored(position):
                 self._forget_foreign()
                 raise
-        self._read = own
+        self._read = position
         self._health.record_success()
         self._publish_foreign()
 
-    def _was_stored(self, own: Position) -> bool:
-        """Ask until the database answers. The lock is free only once the lost transaction has ended."""
+    def _was_stored(self, position: Position) -> bool:
+        """Retry until the database reports the outcome. The lock only becomes free once the lost transaction ends."""
         deadline = self._environment.monotonic() + self._health.timeout_seconds
         while True:
             self._connection.rollback()
-            self._refuse_waiting()
+            self._reject_queued()
             try:
                 self._connection.begin(writing=True)
-                stored = commits.position(self._transaction(), own.number) == own
+                stored = commits.position(self._transaction(), position.number) == position
                 self._connection.rollback()
                 self._connection.flush()
             except self._connection.errors as error:
@@ -209,14 +209,14 @@ class SharedWriter(Writer):
                 report(translate_error(error))
             else:
                 return stored
-            if self._stopping:  # no caller can retry any more, and the suspension keeps this batch from running again
-                unknown = Failed("the database was lost during a write, which it may have stored")
+            if self._stopping:  # callers can no longer retry, and suspending stops this batch from rerunning
+                unknown = Failed("lost the database connection during a write, which may or may not be stored")
                 self._health.suspend(unknown)
                 raise TransactionLost from unknown
             self._environment.signal().wait(RECONNECT_SECONDS)
 
-    def _refuse_waiting(self) -> None:
-        """While writes are suspended, answer the callers that are queued behind the current transaction."""
+    def _reject_queued(self) -> None:
+        """While writes are suspended, fail the requests that are queued behind the current transaction."""
         with self._lock:
             batch = self._open
             if batch.done is not None and self._refuse(batch.requests):
@@ -224,7 +224,7 @@ class SharedWriter(Writer):
                 batch.done.set()
 
     def _roll_back(self) -> None:
-        """Followers that have seen undone writes are reloaded by the next transaction or snapshot."""
+        """Roll back. Followers that saw rolled-back writes are reloaded by the next transaction or snapshot."""
         self._connection.rollback()
         self._cache.undo()
         with suppress(*self._connection.errors):
@@ -240,10 +240,10 @@ class SharedWriter(Writer):
             self._publish_foreign()
 
     def _forget_foreign(self) -> None:
-        """The database may have lost commits that were read and not flushed."""
+        """Discard commits that were read but not flushed, because the database may have lost them."""
         self._read, self._foreign, self._cache, self._followed = self.published, [], Cache(), True
 
     def _publish_foreign(self) -> None:
-        notes, self._foreign, self.published = self._foreign, [], self._read
-        for listener in self._listeners if notes else ():
-            listener(notes)
+        notifications, self._foreign, self.published = self._foreign, [], self._read
+        for listener in self._listeners if notifications else ():
+            listener(notifications)

@@ -1,1 +1,1 @@
-"""SQLite: connection, transactions, schema."""
+"""Database plumbing for SQLite: connections, transactions and the schema."""

@@ -1,4 +1,4 @@
-"""The writer's cache of resources and row lists, which store functions use through the two cached table classes."""
+"""The writer's cache of resources and row lists, accessed through `CachedResources` and `CachedTable`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from rmctl.store.db.scopes import Scope
 AnyResource = Resource[Any, Any]
 Mark = tuple[int, int]
 MAX_ENTRIES = 4096
-"""The limit for resources, and separately for the lists of each table."""
+"""The maximum number of cached resources, and separately of cached lists per table."""
 KEY_COLUMNS: dict[str, str] = {}
-"""For each table, the column by which its rows are cached. Declaring a `CachedTable` adds an entry."""
+"""The cache key column of each table. Declaring a `CachedTable` adds an entry."""
 
 
 class Cache:
-    """Shows the database as the open transaction sees it, which is possible because only the writer changes it.
+    """Mirrors the database as the open transaction sees it, which is safe because only the writer modifies it.
 
     A rollback evicts the entries that it may have invalidated; it never restores old values.
     """
@@ -33,7 +33,7 @@ class Cache:
         self._kinds: set[str] | None = None
         self._lists: defaultdict[str, OrderedDict[Hashable, Any]] = defaultdict(OrderedDict)
         self.written: list[Ref] = []
-        """One entry for each write to a resource in the open transaction."""
+        """One entry per resource write in the open transaction."""
         self._listed: list[tuple[str, Hashable]] = []
         self._was_cleared = False
 
@@ -51,8 +51,8 @@ class Cache:
         return ref in self._missing
 
     def may_have_kind(self, kind: str, load_kinds: Callable[[], Iterable[str]]) -> bool:
-        """False only if no resource of this kind exists."""
-        if self._kinds is None:  # a rollback may bring back what this transaction has deleted
+        """Return False only if no resource of this kind exists."""
+        if self._kinds is None:  # a rollback may restore resources that this transaction deleted
             self._kinds = {*load_kinds(), *(ref.kind for ref in self.written)}
         return kind in self._kinds
 
@@ -70,7 +70,7 @@ class Cache:
         self._missing.add(ref)
 
     def record_write(self, ref: Ref, resource: AnyResource | None) -> None:
-        """None stands for a deletion."""
+        """Record a write to a resource. `resource` is None for a deletion."""
         self.written.append(ref)
         if self._kinds is not None:
             self._kinds.add(ref.kind)
@@ -85,7 +85,7 @@ class Cache:
             del self._refs[resource.uid]
 
     def find_list(self, name: str, key: Hashable) -> Any:
-        """None on a cache miss."""
+        """Return the cached list, or None on a cache miss."""
         return self._lists[name].get(key)
 
     def put_list(self, name: str, key: Hashable, rows: tuple[Any, ...]) -> None:
@@ -107,12 +107,12 @@ class Cache:
                 self._lists[table].clear()
 
     def keys(self) -> list[Ref | tuple[str, Hashable]]:
-        """The refs of all cached or missing resources, then the name and key of each list."""
+        """Return the refs of all cached or missing resources, then the name and key of each list."""
         lists = [(name, key) for name, entries in self._lists.items() for key in entries]
         return [*sorted((*self._resources, *self._missing)), *lists]
 
     def mark(self) -> Mark:
-        """The position to which `undo` returns."""
+        """Return a position that `undo` can roll back to."""
         return len(self.written), len(self._listed)
 
     def undo(self, mark: Mark = (0, 0)) -> None:
@@ -141,7 +141,7 @@ class Cache:
 
 
 class NullCache(Cache):
-    """The cache of a snapshot: it stores nothing, so every read goes to the database."""
+    """A no-op cache for snapshots, so that every read goes to the database."""
 
     def may_have_kind(self, kind: str, load_kinds: Callable[[], Iterable[str]]) -> bool:  # noqa: ARG002
         return True
@@ -159,13 +159,13 @@ NO_CACHE = NullCache()
 
 
 class DraftCache(Cache):
-    """Holds a draft's writes: it evicts no resource, and never replaces a drafted one with its stored version."""
+    """Holds a draft's writes. It never evicts a resource, and never replaces a drafted one with its stored version."""
 
     def __init__(self, stored: dict[str, AnyResource]) -> None:
-        """`stored` collects, by uid, the resources that are read from the database."""
+        """`stored` collects the resources read from the database, keyed by UID."""
         super().__init__(sys.maxsize)
         self.drafted: defaultdict[str, dict[Ref, AnyResource | None]] = defaultdict(dict)
-        """By kind. None stands for a deletion."""
+        """Drafted writes by kind. A value of None means that the resource was deleted."""
         self._stored = stored
 
     def put(self, resource: AnyResource) -> None:

@@ -1,4 +1,4 @@
-"""The tables of resources and their labels, behind the writer's cache."""
+"""Access to the `resources` and `labels` tables through the writer's cache."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rmctl.store.errors import Corrupt
 
 T = TypeVar("T")
 CHILDREN, LABELLED = "owned", "labelled"
-"""The names of the cached lists of refs: by the owner's uid, and by (kind, label key, label value)."""
+"""Names of the cached ref lists, keyed by owner UID and by (kind, label key, label value) respectively."""
 _ORDER = attrgetter("kind", "name", "project")
 
 _of_ref = (table.c.kind == bindparam("k"), table.c.project == bindparam("p"), table.c.name == bindparam("n"))
@@ -53,7 +53,7 @@ class CachedResources:
         parse: Callable[[Any, AnyResource | None], AnyResource],
         serialize: Callable[[AnyResource], dict[str, Any]],
     ) -> None:
-        """`parse` also gets an earlier version whose parts it may reuse. `serialize` returns the mutable columns."""
+        """`parse` also receives an earlier version to reuse parts from. `serialize` returns the mutable columns."""
         self._parse, self._serialize = parse, serialize
 
     def find(self, tx: Tx, ref: Ref) -> AnyResource | None:
@@ -70,7 +70,7 @@ class CachedResources:
         expected.add(_by_ref, _parameters(ref))
 
     def contains(self, tx: Tx, ref: Ref) -> bool:
-        """Unlike `find`, this also works for a corrupt row."""
+        """Return True if the resource exists. Unlike `find`, this does not raise for a corrupt row."""
         return tx.cache.find(ref) is not None or tx.execute(_by_ref, _parameters(ref)).first() is not None
 
     def by_uid(self, tx: Tx, uid: str) -> AnyResource | None:
@@ -80,7 +80,7 @@ class CachedResources:
         return resource
 
     def peek(self, tx: Tx, key: Ref | str) -> AnyResource | None:
-        """By ref or uid, but None on a cache miss: for callers that have a cheaper query to fall back on."""
+        """Look up by ref or UID in the cache only, for callers that have a cheaper query to fall back on."""
         return tx.cache.by_uid(key) if isinstance(key, str) else tx.cache.find(key)
 
     def children(self, tx: Tx, uid: str) -> tuple[AnyResource, ...]:
@@ -102,11 +102,11 @@ class CachedResources:
         return matches
 
     def kinds(self, tx: Tx) -> tuple[str, ...]:
-        """The kinds of all stored resources, by name."""
+        """Return the distinct kinds of all stored resources, sorted by name."""
         return tuple(row.kind for row in tx.execute(_kinds))
 
     def load(self, tx: Tx, row: Any) -> AnyResource:
-        """The resource in a row, parsed only if this version is not cached. Raises Corrupt."""
+        """Return the resource in a row, parsing it only if this version is not cached. Raises Corrupt."""
         resource = tx.cache.by_uid(row.uid)
         if resource is None or resource.resource_version != row.resource_version:
             resource = self._parse(row, None if tx.read_ahead is None else tx.read_ahead.resources.get(row.uid))
@@ -122,7 +122,7 @@ class CachedResources:
         self.adopt(tx, new, None)
 
     def update(self, tx: Tx, old: AnyResource, new: AnyResource) -> bool:
-        """Compare and swap. Returns False, having written nothing, if `old` is not the stored version."""
+        """Compare and swap. Returns False without writing if `old` is not the stored version."""
         values = {**self._serialize(new), "u": old.uid, "v": old.resource_version}
         if not tx.defer(_update, values, _identity(old), certain=tx.cache.find(old.ref) is old):
             return False
@@ -138,7 +138,7 @@ class CachedResources:
             tx.cache.evict_list(name, key)
 
     def adopt(self, tx: Tx, new: AnyResource, old: AnyResource | None) -> None:
-        """Account for a resource whose rows have been written, by this class or by replaying its statements."""
+        """Update the cache for a resource whose rows were written, either by this class or by a replay."""
         tx.cache.record_write(new.ref, new)
         if old is None or new.labels != old.labels:
             before, after = () if old is None else _lists_of(old), _lists_of(new)
@@ -150,19 +150,19 @@ class CachedResources:
                     tx.cache.put_list(name, key, tuple(sorted((*refs, new.ref), key=_ORDER)))
 
     def expect_new(self, tx: Tx, uid: str) -> None:
-        """Call this before writing any row for a uid that was just generated: it has no rows to query for."""
+        """Cache empty lists for a newly generated UID, to avoid queries. Call this before writing any of its rows."""
         tx.cache.put_list(CHILDREN, uid, ())
         for name, column in KEY_COLUMNS.items():
             if column == "uid":
                 tx.cache.put_list(name, uid, ())
 
     def count_writes(self, tx: Tx) -> int:
-        """How many writes to resources the open transaction has made."""
+        """Return the number of resource writes in the open transaction."""
         return len(tx.cache.written)
 
 
 def read_rows(tx: Tx, rows: Iterable[Any], read: Callable[[Any], T]) -> tuple[T, ...]:
-    """Read rows, skip corrupt ones and record them in `tx.corrupt_rows`. Raises Corrupt if that is None."""
+    """Parse rows, skipping corrupt ones and recording them in `tx.corrupt_rows`. Raises Corrupt if that is None."""
     rows = list(rows)
     with suppress(Corrupt):
         return tuple(map(read, rows))
@@ -187,7 +187,7 @@ def _identity(resource: AnyResource) -> dict[str, Any]:
 
 
 def _peek_all(tx: Tx, name: str, key: Hashable) -> tuple[AnyResource, ...] | None:
-    """None unless the list and all of its resources are cached."""
+    """Return the list's resources, or None unless the list and all of its resources are cached."""
     refs = tx.cache.find_list(name, key)
     if refs is None:
         return None

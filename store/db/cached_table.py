@@ -1,4 +1,4 @@
-"""Tables whose rows the writer caches, grouped by the resource, node or pool that they belong to."""
+"""Tables that the writer caches, with rows grouped by the resource, node or pool that owns them."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ TABLES: dict[str, CachedTable[Any]] = {}
 
 
 class CachedTable(Generic[T]):
-    """The rows that share a value of the `key` column, as a tuple of parsed values.
+    """Caches the rows that share a value of the `key` column, as a tuple of parsed values.
 
     Any write to the table evicts the rows in its scope, so `Tx.write` and `Tx.defer` are always safe. `put`, `insert`
-    and `update` are faster: they keep the rows cached. They take the key from the statement, never from the caller.
-    `put` and `insert` need values that have the primary key and the `order_by` columns as attributes.
+    and `update` are faster because they keep the rows cached. They take the key from the statement, never from the
+    caller. For `put` and `insert`, parsed values must have the primary key and `order_by` columns as attributes.
     """
 
     def __init__(
@@ -52,12 +52,12 @@ class CachedTable(Generic[T]):
         return rows
 
     def peek(self, tx: Tx, key: str) -> tuple[T, ...] | None:
-        """Like `list`, but None on a cache miss: for callers that have a cheaper query to fall back on."""
+        """Like `list`, but return None on a cache miss, for callers that have a cheaper query to fall back on."""
         rows: tuple[T, ...] | None = tx.cache.find_list(self._name, key)
         return rows
 
     def put(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T, about: Scope | None = None) -> None:
-        """Run a statement that is certain to store `row`, in place of any row with the same primary key."""
+        """Run a statement that is guaranteed to store `row`, replacing any row with the same primary key."""
         key = statement.scope(values)[self._key]
         rows = self.peek(tx, key)
         tx.defer(statement, values, about)
@@ -67,7 +67,7 @@ class CachedTable(Generic[T]):
             tx.cache.put_list(self._name, key, tuple(sorted((*others, row), key=self._order)))
 
     def insert(self, tx: Tx, statement: Statement, values: dict[str, Any], row: T) -> bool:
-        """Run a statement that stores `row` unless its primary key exists. Returns whether it did."""
+        """Run a statement that stores `row` unless its primary key exists. Returns True if it was inserted."""
         rows = self.peek(tx, statement.scope(values)[self._key])
         if rows is None or self._identity(row) in map(self._identity, rows):
             return tx.defer(statement, values, certain=False)
@@ -77,9 +77,9 @@ class CachedTable(Generic[T]):
     def update(
         self, tx: Tx, statement: Statement, values: dict[str, Any], where: Callable[[T], bool], change: Callable[[T], T]
     ) -> bool:
-        """Run a guarded update of one row. Returns whether it matched.
+        """Run a conditional update of one row, and return True if it matched.
 
-        `where` accepts a row only if the statement is certain to match it. Otherwise the database decides.
+        `where` must accept a row only if the statement is guaranteed to match it. Otherwise the database decides.
         """
         key = statement.scope(values)[self._key]
         rows = self.peek(tx, key) or ()

@@ -1,4 +1,4 @@
-"""Opens SQLite so that no acknowledged write is lost."""
+"""Opens SQLite databases, configured so that no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ SHARED = {"check_same_thread": False, "cached_statements": 512}
 WAL_LIMIT = 64 * 1024 * 1024
 GROUP_AND_OTHERS = 0o077
 FIXED = ((3, 51, 3), (3, 50, 7), (3, 44, 6))
-"""The first release of each line of SQLite without the WAL-reset race."""
+"""The first release in each SQLite series that fixes the WAL-reset race."""
 NETWORK = (
     *("nfs", "cifs", "smb", "9p", "fuse", "virtiofs", "ceph", "gluster", "lustre", "afs", "ncp"),
     *("gpfs", "beegfs", "wekafs", "orangefs", "pvfs2", "ocfs2", "gfs2"),
     *("vboxsf", "prl_fs", "drvfs"),
 )
-"""File systems that several machines share, and folders that a virtual machine shares with its host."""
+"""Network and cluster file systems, and those that a virtual machine shares with its host."""
 MOUNTS = "/proc/self/mountinfo"
 DATABASE = "state.db"
 WORKFLOW_FILE = "workflows.db"
 
 
 def open_engine(path: Path | None, *, synchronous: str = "FULL", module: Any = sqlite3) -> Engine:
-    """An engine on a file, or in memory (one connection) if `path` is None. Connections to a file are not pooled.
+    """Create an engine for a file (without pooling), or for a single in-memory connection if `path` is None.
 
-    `module` is the driver. One process must never use two, since each would break the other's locks.
+    `module` is the DB-API driver. A process must never use two different drivers, which would break each other's locks.
 
-    Transactions start as BEGIN IMMEDIATE; a connection with the execution option `rm_read` starts a snapshot instead.
-    The driver's own transaction handling is off: it loses acknowledged writes if two processes write.
+    Transactions start with BEGIN IMMEDIATE, or as a snapshot if the connection has the execution option `rm_read`.
+    The driver's own transaction handling is disabled, because it loses acknowledged writes when two processes write.
     """
     if path is None:
         engine = create_engine("sqlite://", module=module, poolclass=StaticPool, connect_args=SHARED)
@@ -61,7 +61,7 @@ def open_engine(path: Path | None, *, synchronous: str = "FULL", module: Any = s
         if path is not None:
             mode = connection.execute("PRAGMA journal_mode=WAL").fetchone()[0]
             if mode != "wal":
-                raise RuntimeError(f"{path}: SQLite cannot switch to WAL, the journal mode is {mode}")
+                raise RuntimeError(f"{path}: SQLite cannot switch to WAL mode (the journal mode is {mode})")
         connection.execute(f"PRAGMA synchronous={synchronous}")
 
     @event.listens_for(engine, "begin")
@@ -75,32 +75,32 @@ def open_engine(path: Path | None, *, synchronous: str = "FULL", module: Any = s
 
 
 def database_url(path: Path) -> URL:
-    """The URL of a database file, whose path may contain characters with a meaning in URLs."""
+    """Return the URL for a database file. The path may contain characters that are special in URLs."""
     return URL.create("sqlite", database=str(path))
 
 
 def keep_private(path: Path) -> None:
-    """Let only the owner read the database. SQLite gives new files beside it the same mode."""
+    """Restrict the database files to their owner. SQLite creates new WAL and SHM files with the database's mode."""
     for file in (path, *(path.with_name(path.name + suffix) for suffix in ("-wal", "-shm"))):
         try:
-            found = file.stat()
+            info = file.stat()
         except FileNotFoundError:
             continue
-        if found.st_mode & GROUP_AND_OTHERS and found.st_uid == os.geteuid():
-            file.chmod(stat.S_IMODE(found.st_mode) & ~GROUP_AND_OTHERS)
+        if info.st_mode & GROUP_AND_OTHERS and info.st_uid == os.geteuid():
+            file.chmod(stat.S_IMODE(info.st_mode) & ~GROUP_AND_OTHERS)
 
 
 def library_warning(version: tuple[int, ...] = sqlite3.sqlite_version_info) -> str | None:
-    """A warning if the SQLite library has the WAL-reset race, else None."""
+    """Return a warning if the SQLite library has the WAL-reset race, otherwise None."""
     newest = FIXED[0]
     if version >= newest or any(version[:2] == fixed[:2] and version >= fixed for fixed in FIXED):
         return None
     text = ".".join(map(str, version))
-    return f"SQLite {text} has the WAL-reset bug (fixed in 3.51.3): this server stays the only writer of its file"
+    return f"SQLite {text} has the WAL-reset bug (fixed in 3.51.3): this server must be the only writer of its database"
 
 
 def file_system(folder: Path, mounts: str = MOUNTS) -> str:
-    """The type of the file system that holds a folder; empty if the kernel does not report it."""
+    """Return the type of the file system that contains a directory, or "" if the kernel does not report it."""
     try:
         lines = Path(mounts).read_text().splitlines()
     except OSError:
@@ -117,22 +117,20 @@ def file_system(folder: Path, mounts: str = MOUNTS) -> str:
 
 
 def network_file_system(folder: Path, mounts: str = MOUNTS) -> str | None:
-    """The type of the folder's file system if SQLite's WAL does not work on it, else None."""
+    """Return the directory's file system type if SQLite's WAL does not work on it, otherwise None."""
     kind = file_system(folder, mounts)
     return kind if kind.startswith(NETWORK) and kind != "fuseblk" else None
 
 
 def refuse_network_file_system(folder: Path) -> None:
-    """Raises Refused for a data folder on a network file system."""
+    """Raise Refused if the data directory is on a network file system."""
     kind = network_file_system(folder)
     if kind:
-        raise Refused(
-            f"{folder} is on {kind}, a network file system, where SQLite is not safe: use a folder on a local disk"
-        )
+        raise Refused(f"{folder} is on a network file system ({kind}), which is not safe for SQLite: use a local disk")
 
 
 def open_workflow_file(path: Path) -> Engine:
-    """An engine for DBOS with write-ahead logging. DBOS configures no connections of an engine that it is given."""
+    """Create a WAL-mode engine for DBOS, which does not configure connections on an engine that is passed to it."""
     engine = create_engine(database_url(path))
 
     @event.listens_for(engine, "connect")

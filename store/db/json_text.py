@@ -1,4 +1,4 @@
-"""JSON for the values that the server makes itself and stores often."""
+"""Fast JSON encoding for server-generated values that are stored frequently."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from rmctl.resources.canonical_json import canonical
 
 
 def json_text(value: object) -> str:
-    """Like `canonical`, several times as fast. Raises ValueError for types that JSON does not have.
+    """Encode like `canonical`, but several times faster. Raises ValueError for types that JSON cannot represent.
 
-    It writes very small and very large numbers differently, and NaN as null. So it is neither for fingerprints, which
-    outlive a version, nor for the values of users.
+    Very small and very large numbers are formatted differently, and NaN becomes null. Do not use this for user-supplied
+    values, or for fingerprints, which must be stable across releases.
     """
     try:
         return orjson.dumps(value, option=orjson.OPT_SORT_KEYS).decode()
-    except TypeError:  # also for integers over 64 bits, and for keys that are not text
+    except TypeError:  # also raised for integers over 64 bits and for non-string keys
         return canonical(value)

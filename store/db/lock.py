@@ -1,4 +1,4 @@
-"""The lock on a data folder: one server owns the folder."""
+"""The data directory lock, which ensures that only one server uses a directory."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from typing import Any
 from rmctl.store.errors import Owned
 
 LENGTH = 128
-"""Of the file. It never changes, so that a power loss cannot leave one half of the text."""
+"""The fixed size of the lock file, so that a power loss cannot leave its contents half written."""
 
 
 @dataclass
 class FolderLock:
-    """Held until `release`, or until the process ends.
+    """An exclusive lock on a data directory, held until `release` is called or the process exits.
 
-    The lock file stays. It names the last holder, the id of the folder's store and its newest revision. The folder
-    itself is locked too, so that removing the file does not let a second server in.
+    The lock file is never removed. It records the last holder, the store's ID and its newest revision. The directory
+    itself is also locked, so that deleting the file does not admit a second server.
     """
 
     path: Path
@@ -32,22 +32,22 @@ class FolderLock:
     _holder: str = "{}"
 
     def name_store(self, store: str) -> None:
-        """Record the id of the store, so that a start notices if its database has disappeared."""
+        """Record the store's ID, so that the next startup can detect a missing database."""
         self.store = store
         self._holder = json.dumps({"pid": os.getpid(), "store": store})
         self._write()
 
     def record_revision(self, revision: int) -> None:
-        """Record the newest durable revision, so that a start notices if the database has lost it.
+        """Record the newest durable revision, so that the next startup can detect lost changes.
 
-        A revision that cannot be recorded is no reason to fail a write that is durable.
+        Errors are ignored, because they must not fail a write that is already durable.
         """
         self.revision = revision
         with suppress(OSError):
             self._write()
 
     def _write(self) -> None:
-        """Called for each commit, hence no JSON encoder for the number."""
+        """Rewrite the file. This runs on every commit, so it avoids the JSON encoder."""
         text = f'{self._holder[:-1]}, "revision": {self.revision}}}'
         os.pwrite(self.descriptor, text.ljust(LENGTH).encode(), 0)
 
@@ -57,27 +57,29 @@ class FolderLock:
 
 
 def lock_folder(folder: Path) -> FolderLock:
-    """Take the lock. Raises Owned, which names the process that holds it."""
+    """Acquire the lock. Raises Owned, naming the holder's PID, if it is already held."""
     path = folder / "lock"
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     folder_descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        for each in (descriptor, folder_descriptor):
-            fcntl.flock(each, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        for fd in (descriptor, folder_descriptor):
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         pid = _read(descriptor).get("pid", "unknown")
         os.close(descriptor)
         os.close(folder_descriptor)
         raise Owned(f"another server (pid {pid}) owns {folder}") from None
-    found = _read(descriptor)
-    lock = FolderLock(path, descriptor, folder_descriptor, str(found.get("store", "")), int(found.get("revision", 0)))
+    contents = _read(descriptor)
+    lock = FolderLock(
+        path, descriptor, folder_descriptor, str(contents.get("store", "")), int(contents.get("revision", 0))
+    )
     lock.name_store(lock.store)
     return lock
 
 
 def _read(descriptor: int) -> dict[str, Any]:
     try:
-        found = json.loads(os.pread(descriptor, 4096, 0))
+        contents = json.loads(os.pread(descriptor, 4096, 0))
     except ValueError:
         return {}
-    return found if isinstance(found, dict) else {}
+    return contents if isinstance(contents, dict) else {}

@@ -1,4 +1,4 @@
-"""Named values about the store as a whole, in the table `meta`."""
+"""Store-wide key-value metadata, held in the `meta` table."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _remove = prepared(delete(meta).where(meta.c.name == bindparam("n")))
 
 
 def find(tx: Tx, name: str) -> Any:
-    """The parsed value, or None."""
+    """Return the parsed value, or None if it is not set."""
     text = tx.execute(_find, {"n": name}).scalar_one_or_none()
     return None if text is None else json.loads(text)
 
@@ -35,11 +35,11 @@ def put(tx: Tx, name: str, value: Any) -> None:
 
 
 def remove(tx: Tx, name: str) -> bool:
-    """Returns whether there was such a value."""
+    """Delete a value, and return True if it existed."""
     return bool(tx.write(_remove, {"n": name}).rowcount)
 
 
 def list_by_prefix(tx: Tx, prefix: str) -> dict[str, Any]:
-    """The values whose names begin with `prefix`, by name."""
+    """Return the values whose names begin with `prefix`, ordered by name."""
     rows = tx.execute(_by_prefix, {"low": prefix, "high": prefix + "\U0010ffff"})
     return {row.name: json.loads(row.value) for row in rows}

@@ -1,4 +1,4 @@
-"""Numbers for new rows, which callers need before the rows are written."""
+"""Allocates row IDs up front, for callers that need them before the rows are written."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ _sequences = table("sqlite_sequence", column("name"), column("seq"))
 
 
 class Numbering:
-    """Counts on from the highest number in a column. Writers take turns, so it is read once in a transaction."""
+    """A sequence that continues from a column's maximum. Writes are serialized, so it is read once per transaction."""
 
     def __init__(self, numbers: Column[int]) -> None:
         self._table = numbers.table.name
         highest = func.coalesce(func.max(numbers), 0)
-        ever = select(_sequences.c.seq).where(_sequences.c.name == self._table).scalar_subquery()
+        sequence = select(_sequences.c.seq).where(_sequences.c.name == self._table).scalar_subquery()
         self._queries = {
             "postgresql": prepared(select(highest)),
-            "sqlite": prepared(select(func.max(select(highest).scalar_subquery(), func.coalesce(ever, 0)))),
+            "sqlite": prepared(select(func.max(select(highest).scalar_subquery(), func.coalesce(sequence, 0)))),
         }
-        """SQLite also remembers the numbers of deleted rows, and the one at which a restore lets revisions go on."""
+        """SQLite's sequence also covers deleted rows, and the revision at which numbering resumes after a restore."""
 
     def last(self, tx: Tx) -> int:
-        known = tx.buffer.numbers.get(self._table)
-        return int(tx.execute(self._queries[tx.connection.dialect.name]).scalar_one()) if known is None else known
+        cached = tx.buffer.numbers.get(self._table)
+        return int(tx.execute(self._queries[tx.connection.dialect.name]).scalar_one()) if cached is None else cached
 
     def take(self, tx: Tx, count: int = 1) -> int:
-        """The number of the first of `count` rows that the caller writes next."""
+        """Reserve numbers for the next `count` rows that the caller writes, and return the first."""
         last = self.last(tx)
         if tx.buffer.deferring:
             tx.buffer.numbers[self._table] = last + count

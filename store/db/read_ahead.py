@@ -1,4 +1,4 @@
-"""Answers the lookups of a large write in bulk, because its rehearsal has shown which ones it will make."""
+"""Prefetches a large write's lookups in bulk, using the read set recorded by its rehearsal."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Values = tuple[Any, ...]
 
 
 class Lookup(NamedTuple):
-    """One execution of a batchable query. The `values` of its parameters identify it among those of the query."""
+    """One execution of a batchable query. `values` distinguishes it from other executions of the same query."""
 
     parameters: dict[str, Any]
     values: Values
@@ -30,7 +30,7 @@ class ReadSet:
         self.lookups: defaultdict[Statement, list[Lookup]] = defaultdict(list)
         self.positions: defaultdict[Statement, dict[Values, int]] = defaultdict(dict)
         self.resources: dict[str, Resource[Any, Any]] = {}
-        """By uid. Their specs and statuses need no parsing if the stored text is still the same."""
+        """Resources by UID. Their specs and statuses are reused without parsing if the stored JSON is unchanged."""
 
     def add(self, query: Statement, parameters: dict[str, Any]) -> None:
         lookups, values = self.lookups[query], tuple(parameters.values())
@@ -39,7 +39,7 @@ class ReadSet:
 
 
 class FetchedRows(list[Any]):
-    """A complete result, with the methods of `Rows` that lookups use."""
+    """A fully fetched result that implements the part of `Rows` used by lookups."""
 
     __slots__ = ()
 
@@ -48,7 +48,7 @@ class FetchedRows(list[Any]):
 
 
 class ReadAhead:
-    """A lookup that misses also fetches those that are expected to follow it, each of them at most once.
+    """On a miss, also fetches the lookups that are expected next. Each batch is prefetched at most once.
 
     A result is valid until the transaction defers a row with its key, or writes anything directly.
     """
@@ -57,17 +57,17 @@ class ReadAhead:
         self.resources = expected.resources
         self._expected = expected
         self._fetched: set[tuple[Statement, int]] = set()
-        """The batches that have been fetched, by query and number."""
+        """The batches that have been fetched, as (query, batch number)."""
         self._results: defaultdict[Statement, dict[Hashable, tuple[Values, FetchedRows]]] = defaultdict(dict)
-        """By query and key."""
+        """Prefetched results, by query and key."""
         self._readers: defaultdict[str, set[Statement]] = defaultdict(set)
-        """By table, the queries that read it."""
+        """The queries that read each table."""
 
     def lookup(self, query: Statement, parameters: dict[str, Any], fetch: Fetch) -> FetchedRows:
         values, results = tuple(parameters.values()), self._results[query]
-        known = results.get(_key(query, parameters))
-        if known is not None and known[0] == values:
-            return known[1]
+        cached = results.get(_key(query, parameters))
+        if cached is not None and cached[0] == values:
+            return cached[1]
         position = self._expected.positions[query].get(values, -1)
         number = position // LOOKUPS_PER_QUERY
         if position >= 0 and (query, number) not in self._fetched:

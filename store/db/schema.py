@@ -1,4 +1,4 @@
-"""The schema of the database: created, migrated, and refused if it is newer than this program."""
+"""Creates and migrates the database schema, and rejects a schema that is newer than this release."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import Newer, Refused
 
 LOG_FLAG = 18
-"""The byte of a database file that is 2 if SQLite writes to it through a write-ahead log."""
+"""Offset of the database header byte that is 2 in WAL mode."""
 
 
 class Schema:
-    """The migrations of a program, by default of this one. `known` are their revisions, `head` is the newest.
+    """A set of migrations, by default this release's. `known` holds their revisions, and `head` is the newest.
 
-    The name of a migration's file begins with its revision. Alembic is slow to import, and most starts do not need it.
+    Revisions are read from the file names, because Alembic is slow to import and most startups do not need it.
     """
 
     def __init__(self, migrations: Path | None = None, migrated: Callable[[], None] | None = None) -> None:
@@ -32,15 +32,15 @@ class Schema:
         self.head = max(self.known)
 
     def check(self, path: Path, store: str = "") -> None:
-        """Raises Newer for a newer schema, and Refused for a file that is damaged or not a database. Never writes.
+        """Check the file without writing to it. Raises Newer for a newer schema, and Refused for a damaged file.
 
-        An empty or missing file is a new store, unless `store` is the id of a store that the folder held before.
+        An empty or missing file counts as a new store, unless `store` is the ID of a store that the directory held.
         """
         if not path.exists() or path.stat().st_size == 0:
             if store:
                 raise Refused(
-                    f"{path} is empty, though this folder holds store {store}: put a backup in its place, "
-                    "add --store if it is on PostgreSQL, "
+                    f"{path} is empty, but this directory belongs to store {store}: replace it with a backup, "
+                    "add --store if the store is on PostgreSQL, "
                     f"or remove {path.with_name('lock')} to start with a new store"
                 )
             return
@@ -57,18 +57,18 @@ class Schema:
             raise Newer(row[0], self.head)
 
     def prepare(self, engine: Engine, environment: Environment, *, keep: Callable[[str], object] | None = None) -> str:
-        """Create or migrate the schema, and return the id of the store. Raises Refused.
+        """Create or migrate the schema, and return the store's ID. Raises Refused.
 
-        Before a migration, `keep` is called with the older revision. A process that dies in a migration leaves the old
-        schema.
+        `keep` is called with the old revision before a migration. If the process dies while migrating, the old schema
+        remains intact.
         """
         try:
             with engine.connect() as connection:
                 with connection.begin():
-                    found = find_revision(connection)
-                if found is not None and found != self.head and keep is not None:
-                    keep(found)
-                if found != self.head:
+                    revision = find_revision(connection)
+                if revision is not None and revision != self.head and keep is not None:
+                    keep(revision)
+                if revision != self.head:
                     self.migrate(connection)
                 with connection.begin():
                     return ensure_store_id(connection, environment)
@@ -84,7 +84,7 @@ class Schema:
         command.upgrade(config, "head")
 
     def stamp(self, connection: Connection) -> None:
-        """Record that the tables are those of the newest revision."""
+        """Mark the database as being at the newest revision, without running migrations."""
         from alembic.migration import MigrationContext
         from alembic.script import ScriptDirectory
 
@@ -94,23 +94,23 @@ class Schema:
 def find_revision(connection: Connection) -> str | None:
     if not inspect(connection).has_table("alembic_version"):
         return None
-    found: str | None = connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar()
-    return found
+    revision: str | None = connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar()
+    return revision
 
 
 def check_revision(path: Path, recorded: int) -> int:
-    """The newest revision in a database file that no server uses. Raises Refused if it is older than `recorded`.
+    """Return the newest revision in an offline database file. Raises Refused if it is older than `recorded`.
 
-    A file that does not use a write-ahead log is a backup that somebody has put in its place: it may be older.
+    A file that is not in WAL mode is a backup that an operator has copied into place, so it may be older.
     """
     if not path.exists() or path.stat().st_size == 0:
         return 0
     with path.open("rb") as file:
-        uses_log = file.read(LOG_FLAG + 1)[LOG_FLAG:] == b"\x02"
+        uses_wal = file.read(LOG_FLAG + 1)[LOG_FLAG:] == b"\x02"
     with closing(_open_read_only(path)) as connection:
-        filled = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone()
-        newest = connection.execute("SELECT max(revision) FROM changes").fetchone()[0] or 0 if filled else 0
-    if uses_log and newest < recorded:
+        has_changes = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone()
+        newest = connection.execute("SELECT max(revision) FROM changes").fetchone()[0] or 0 if has_changes else 0
+    if uses_wal and newest < recorded:
         restore = shlex.join(["rmctl", "restore", str(path), "--replace", "--data", str(path.parent)])
         raise Refused(
             f"{path} has lost its newest changes: it ends at revision {newest}, but revision {recorded} was stored. "
@@ -121,7 +121,7 @@ def check_revision(path: Path, recorded: int) -> int:
 
 
 def prepare(engine: Engine, environment: Environment) -> None:
-    """Create this program's schema in a database without backups: one in memory, or of a test."""
+    """Create the schema without taking a backup, for in-memory and test databases."""
     Schema().prepare(engine, environment)
 
 
@@ -130,15 +130,15 @@ def find_store_id(connection: Connection) -> str | None:
 
 
 def ensure_store_id(connection: Connection, environment: Environment) -> str:
-    found = find_store_id(connection)
-    if found is None:
-        found = environment.uuid()
-        connection.execute(insert(meta).values(name="store", value=found))
-    return str(found)
+    store_id = find_store_id(connection)
+    if store_id is None:
+        store_id = environment.uuid()
+        connection.execute(insert(meta).values(name="store", value=store_id))
+    return str(store_id)
 
 
 def _open_read_only(path: Path) -> sqlite3.Connection:
-    """A connection that never writes, and creates no files if the log is empty. The caller holds the folder's lock."""
+    """Open read-only, without creating any files if the WAL is empty. The caller must hold the directory lock."""
     log_file = path.with_name(f"{path.name}-wal")
     mode = "mode=ro" if log_file.exists() and log_file.stat().st_size else "immutable=1"
     return sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)

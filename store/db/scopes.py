@@ -1,4 +1,4 @@
-"""Derives from a statement's SQL which rows it can read or change."""
+"""Analyzes a SQL statement to determine which rows it can read or change."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Scope = Mapping[str, Any]
 
 
 def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:
-    """A function from the statement's parameters to its scope."""
+    """Return a function that maps the statement's parameters to its scope."""
     pins = pinned_columns(element).items()
     if element.is_update:  # a parameter that is named after a column assigns to it
         return lambda values: {column: values[name] for column, name in pins if column not in values}
@@ -25,7 +25,7 @@ def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:
 
 
 def pinned_columns(element: Any) -> dict[str, str]:
-    """Maps each column whose value is fixed by a parameter to the name of that parameter."""
+    """Map each column whose value is fixed by a parameter to that parameter's name."""
     if element.is_select:
         return _pinned_by_query(element)
     assigned = {getattr(key, "name", key): value for key, value in (getattr(element, "_values", None) or {}).items()}
@@ -44,7 +44,7 @@ def pinned_columns(element: Any) -> dict[str, str]:
 
 
 def _pinned_by_query(query: Select[Any]) -> dict[str, str]:
-    """A condition counts only if it is stated for every table of the query and of its subqueries."""
+    """Return only the equalities that apply to every table in the query and its subqueries."""
     selects = (clause for clause in iterate(query) if isinstance(clause, Select))
     pins = [set(_equalities(s.whereclause, table).items()) for s in selects for table in s.get_final_froms()]
     return dict(sorted(set.intersection(*pins)))

@@ -1,4 +1,4 @@
-"""Statements for hot paths: compiled once, and run on the driver's own cursor."""
+"""Prepared statements for hot paths, compiled once and run directly on the driver's cursor."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from rmctl.store.db.scopes import Scope, pinned_columns, scope_reader
 
 Values = Mapping[str, Any]
 Arguments = Callable[[Values], Sequence[Any]]
-"""From named values to the arguments of the driver, in the order of the placeholders."""
+"""Converts named values to the driver's positional arguments."""
 ROWS_AT_ONCE = (32, 8)
-"""Few sizes, so that the driver keeps them all prepared. Old versions of SQLite take 999 values in a statement."""
+"""Only a few sizes, so that the driver keeps them all prepared. Old SQLite versions allow 999 values per statement."""
 LOOKUPS_PER_QUERY = 32
 INSERT = re.compile(r"(INSERT INTO \w+ \([^()]*\) VALUES )(\([^()]*\))( ON CONFLICT [^?%]*)?")
-"""An insert whose parameters are all in its row."""
+"""Matches an INSERT whose parameters all appear in its VALUES clause."""
 ANY_KEY, NO_KEY = object(), object()
-"""The results of `Statement.key_of` for a write that may affect every result of a query, and none of them."""
+"""Returned by `Statement.key_of` for a write that may affect any of a query's results, or none of them."""
 
 
 class Rows:
-    """The result of a query, with the methods of SQLAlchemy's results. Rows have their columns as attributes."""
+    """A query result that mimics SQLAlchemy's result API. Rows expose their columns as attributes."""
 
     __slots__ = ("_cursor", "_make")
 
@@ -45,7 +45,7 @@ class Rows:
         return list(map(self._make, self._cursor.fetchall()))
 
     def first(self) -> Any:
-        """None if there is no row."""
+        """Return the first row, or None if there are no rows."""
         row = self._cursor.fetchone()
         self._cursor.close()
         return None if row is None else self._make(row)
@@ -56,17 +56,17 @@ class Rows:
         return None if row is None else row[0]
 
     def scalar_one(self) -> Any:
-        """Raises TypeError if there is no row, which is a bug in the statement."""
+        """Return the first value. Raises TypeError if there is no row, which indicates a bug in the statement."""
         row = self._cursor.fetchone()
         self._cursor.close()
         return row[0]
 
 
 class Statement:
-    """A SQLAlchemy Core statement with its compiled forms, one for each database and set of parameter names.
+    """A SQLAlchemy Core statement with its compiled forms, cached per dialect and set of parameter names.
 
-    Core takes some 60 µs an execution to look up the compiled form and to process the result. Neither is needed here:
-    all columns are texts and numbers, which the driver returns as they are.
+    Core spends about 60 µs per execution on looking up the compiled form and processing the result. Neither is needed
+    here, because all columns are strings or numbers, which the driver returns unchanged.
     """
 
     __slots__ = ("_forms", "_key", "_make", "_reads", "_tags", "batchable", "element", "scope", "single_row", "table")
@@ -80,9 +80,9 @@ class Statement:
         batchable: bool = False,
         single_row: bool = True,
     ) -> None:
-        """A query with `key` columns does not flush deferred rows that have other values in them, or other `tags`.
+        """A query with `key` columns only flushes the deferred rows that match its key values and `tags`.
 
-        Raises ValueError if the query could return such a row, because it does not filter by its key.
+        Raises ValueError if the query does not filter by its key, because it could then return other rows.
         """
         if key and (unpinned := set(key) - set(pinned_columns(element))):
             raise ValueError(f"the query does not filter by its key columns {sorted(unpinned)}")
@@ -92,7 +92,7 @@ class Statement:
         self._key = itemgetter(*key) if key else lambda _scope: ANY_KEY
         self._tags = tuple((tags or {}).items())
         self.batchable = batchable
-        """Whether the query may be read ahead with `run_each`, which does not keep the order of its rows."""
+        """Whether the query may be prefetched with `run_each`, which does not preserve row order."""
         self.single_row = single_row
         """Whether the write changes exactly one row if it is deferred."""
         self.table: str = "" if element.is_select else element.table.name  # type: ignore[attr-defined]
@@ -102,13 +102,13 @@ class Statement:
         self._reads: frozenset[str] | None = None
 
     def reads(self) -> frozenset[str]:
-        """The tables of a query, and those of its subqueries."""
+        """Return the tables that the query and its subqueries read."""
         if self._reads is None:
-            self._reads = frozenset(one.name for one in iterate(self.element) if isinstance(one, TableClause))
+            self._reads = frozenset(clause.name for clause in iterate(self.element) if isinstance(clause, TableClause))
         return self._reads
 
     def key_of(self, scope: Scope) -> Hashable:
-        """The value of this query's key in a scope, or ANY_KEY or NO_KEY."""
+        """Return the value of this query's key in a scope, or ANY_KEY or NO_KEY."""
         for tag, value in self._tags:
             if scope.get(tag, value) != value:
                 return NO_KEY
@@ -119,26 +119,26 @@ class Statement:
         return key
 
     def run_all(self, connection: Any, dialect: Dialect, rows: Sequence[Values]) -> int:
-        """Run a write for each of the values, which may name different columns. Returns how many rows it changed."""
+        """Run the write once per row, and return the number of rows changed. Rows may set different columns."""
         changed = 0
-        for names, alike in groupby(rows, tuple):
+        for names, group in groupby(rows, tuple):
             sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
-            left = list(map(arguments, alike))
-            for size, longer in _longer_inserts(sql, dialect.name):
-                while len(left) >= size:
-                    changed += connection.execute(longer, list(chain(*left[:size]))).rowcount
-                    del left[:size]
-            if left:
-                changed += connection.executemany(sql, left).rowcount
+            pending = list(map(arguments, group))
+            for size, multi_row_sql in _multi_row_inserts(sql, dialect.name):
+                while len(pending) >= size:
+                    changed += connection.execute(multi_row_sql, list(chain(*pending[:size]))).rowcount
+                    del pending[:size]
+            if pending:
+                changed += connection.executemany(sql, pending).rowcount
         return changed
 
     def run(self, connection: Any, dialect: Dialect, values: dict[str, Any] | Sequence[Values] | None) -> Any:
-        """The rows of a query, or else the cursor of the driver, which has `rowcount`."""
+        """Execute the statement. Returns `Rows` for a query, or the driver's cursor (with `rowcount`) for a write."""
         if values is None or isinstance(values, dict):
-            given: Values = values or {}
-            names = tuple(given)
+            params: Values = values or {}
+            names = tuple(params)
             sql, arguments = self._forms[dialect.name].get(names) or self._form(dialect, names)
-            cursor = connection.execute(sql, arguments(given))
+            cursor = connection.execute(sql, arguments(params))
         else:
             rows: Sequence[Values] = values
             names = tuple(rows[0])
@@ -151,7 +151,7 @@ class Statement:
         return Rows(cursor, self._make)
 
     def run_each(self, connection: Any, dialect: Dialect, lookups: Sequence[dict[str, Any]]) -> list[list[Any]]:
-        """The rows of a query for each of up to LOOKUPS_PER_QUERY values, in a single statement."""
+        """Run up to LOOKUPS_PER_QUERY lookups in a single statement, and return the rows of each."""
         if len(lookups) == 1:
             return [self.run(connection, dialect, lookups[0]).all()]
         names = tuple(lookups[0])
@@ -165,44 +165,44 @@ class Statement:
             results[row[0]].append(self._make(row[1:]))
         return results[: len(lookups)]
 
-    def _form(self, dialect: Dialect, given: tuple[str, ...]) -> tuple[str, Arguments]:
-        keys = None if self.element.is_select else list(given)  # type: ignore[attr-defined]
+    def _form(self, dialect: Dialect, provided: tuple[str, ...]) -> tuple[str, Arguments]:
+        keys = None if self.element.is_select else list(provided)  # type: ignore[attr-defined]
         compiled = self.element.compile(dialect=dialect, column_keys=keys)
         assert isinstance(compiled, SQLCompiler)
         names = tuple(compiled.positiontup or ())
-        form = str(compiled), _arguments(names, given, compiled.construct_params(_check=False))
-        self._forms[dialect.name][given] = form
+        form = str(compiled), _arguments(names, provided, compiled.construct_params(_check=False))
+        self._forms[dialect.name][provided] = form
         return form
 
 
 prepared = Statement
-"""Call it once, at import, for a statement that a function runs often."""
+"""Call this once at import time for any statement that runs frequently."""
 
 
 @cache
-def _longer_inserts(sql: str, dialect: str) -> tuple[tuple[int, str], ...]:
-    """The forms of an insert for several rows: `executemany` hands the interpreter over twice for each row.
+def _multi_row_inserts(sql: str, dialect: str) -> tuple[tuple[int, str], ...]:
+    """Return multi-row forms of an insert, because `executemany` releases the GIL twice per row.
 
-    PostgreSQL refuses an upsert that affects a row twice, so its upserts stay in the pipeline of `executemany`.
+    PostgreSQL rejects an upsert that affects the same row twice, so its upserts use the `executemany` pipeline instead.
     """
-    found = INSERT.fullmatch(sql)
-    if found is None or (found[3] and dialect != "sqlite"):
+    match = INSERT.fullmatch(sql)
+    if match is None or (match[3] and dialect != "sqlite"):
         return ()
-    return tuple((size, found[1] + ", ".join([found[2]] * size) + (found[3] or "")) for size in ROWS_AT_ONCE)
+    return tuple((size, match[1] + ", ".join([match[2]] * size) + (match[3] or "")) for size in ROWS_AT_ONCE)
 
 
 @cache
 def _union(query: str) -> str:
-    """Copies of a query. The first column is the number of the copy that returned the row."""
+    """Combine copies of a query with UNION ALL. The first column identifies the copy that returned the row."""
     return " UNION ALL ".join(f"SELECT {number}, q.* FROM ({query}) AS q" for number in range(LOOKUPS_PER_QUERY))  # noqa: S608
 
 
-def _arguments(names: tuple[str, ...], given: tuple[str, ...], constants: Values) -> Arguments:
-    """`constants` are the values written in the statement itself."""
+def _arguments(names: tuple[str, ...], provided: tuple[str, ...], constants: Values) -> Arguments:
+    """Build the argument mapper. `constants` holds the literal values in the statement itself."""
     if not names:
         return lambda _values: ()
-    if not set(names) <= set(given):
-        fixed = {name: constants[name] for name in names if name not in given}
+    if not set(names) <= set(provided):
+        fixed = {name: constants[name] for name in names if name not in provided}
         ordered = _arguments(names, names, constants)
         return lambda values: ordered({**values, **fixed})
     if len(names) == 1:
@@ -211,7 +211,7 @@ def _arguments(names: tuple[str, ...], given: tuple[str, ...], constants: Values
 
 
 def _row_maker(columns: Sequence[str]) -> Callable[[Any], Any]:
-    """Rows are named tuples. A column hides the tuple method of the same name."""
+    """Return a named tuple factory for rows. A column shadows any tuple method with the same name."""
     base: Any = namedtuple("Row", columns, rename=True)  # type: ignore[misc]  # noqa: PYI024 - the query names the columns
 
     class Row(base):

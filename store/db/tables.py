@@ -1,4 +1,4 @@
-"""The tables of the database."""
+"""Database table definitions."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ effects = Table(
     Index("ix_effects_target_state", "target", "state"),
 )
 TIMED = "kind <> 'job' OR inside IS NOT NULL OR ends_at IS NOT NULL"
-"""The condition for allocations that are limited to a window of time."""
+"""SQL condition that matches time-windowed allocations."""
 allocations = Table(
     "allocations",
     metadata,

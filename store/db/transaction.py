@@ -1,4 +1,4 @@
-"""A connection that one task keeps, and the transaction on it."""
+"""The transaction type that store functions receive, and the dedicated connection it runs on."""
 
 from __future__ import annotations
 
@@ -25,31 +25,31 @@ Follow = Callable[[Sequence[object]], None]
 Parameters = dict[str, Any] | Sequence[Mapping[str, Any]] | None
 DISK_FULL = "53100"
 UNAVAILABLE = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
-"""Codes and classes of PostgreSQL's errors after which the same transaction may succeed."""
+"""PostgreSQL SQLSTATE codes and classes for which retrying the transaction may succeed."""
 WITHOUT_CONNECTION = "OperationalError"
-"""The base class of the errors that its driver raises itself, which have no code."""
+"""The base class of psycopg's client-side errors, which have no SQLSTATE."""
 Write = Literal["spec", "metadata", "status", "removal"]
 """A creation counts as `spec`. `metadata` changes only labels, annotations, finalizers or the deletion timestamp."""
 
 
 class WatchTable(Protocol):
-    """What follows from a write to a resource. The store knows no kind, so it is given this table when it is opened."""
+    """Kind-specific reactions to resource writes. The store is kind-agnostic, so it receives these when opened."""
 
     def written(self, tx: Tx, write: Write, resource: Resource[Any, Any], before: Any = None) -> None:
-        """`before` is the previous version; a creation and a removal have none."""
+        """React to a write. `before` is the previous version, or None for a creation or removal."""
 
     def finalizers(self, tx: Tx, resource: Resource[Any, Any]) -> tuple[str, ...]:
-        """The finalizers to add to a resource whose deletion is being requested."""
+        """Return the finalizers to add to a resource when its deletion is requested."""
 
     def owner_delay_seconds(self, owner: Resource[Any, Any], before: Any, after: Any) -> float | None:
-        """When to reconcile the owner after a child's status has changed. None if the change does not affect it."""
+        """Return how soon to reconcile the owner after a child's status changes, or None if it is unaffected."""
 
 
 class PinnedConnection:
-    """A connection that one task keeps, and whose transactions go straight to the driver.
+    """A connection dedicated to one task, which begins and ends transactions directly on the driver.
 
-    SQLAlchemy takes some 40 µs to begin and end a transaction, the driver two. SQLAlchemy statements may still run
-    through `connection`: they find the transaction open.
+    SQLAlchemy takes about 40 µs to begin and end a transaction, while the driver takes 2 µs. SQLAlchemy statements can
+    still run through `connection`, and join the open transaction.
     """
 
     __slots__ = ("buffer", "connection", "dialect", "driver", "errors", "server")
@@ -61,7 +61,7 @@ class PinnedConnection:
         self.dialect = connection.dialect
         self.driver: Any = connection.connection.dbapi_connection
         self.errors: tuple[type[Exception], ...] = (DBAPIError, connection.dialect.loaded_dbapi.Error)
-        """Raised by failing statements: the first by those of SQLAlchemy, the second by prepared ones."""
+        """The exceptions raised by failing SQLAlchemy statements and prepared statements, respectively."""
 
     @property
     def in_transaction(self) -> bool:
@@ -77,7 +77,7 @@ class PinnedConnection:
         self._reset_sqlalchemy()
 
     def rollback(self) -> None:
-        """Does no harm if SQLite has given up the transaction already."""
+        """Roll back. Safe to call if SQLite has already aborted the transaction."""
         self.buffer.reset()
         if self.in_transaction:
             self.driver.execute("ROLLBACK")
@@ -87,18 +87,20 @@ class PinnedConnection:
         self.connection.close()
 
     def _reset_sqlalchemy(self) -> None:
-        """SQLAlchemy begins a transaction of its own for each statement that ran through `connection`."""
+        """End the implicit transaction that SQLAlchemy begins for statements run through `connection`."""
         if self.connection.in_transaction():
             self.connection.rollback()
 
 
 class Tx:
-    """A transaction as the functions of the store get it, for reading or for writing.
+    """A read or write transaction, passed to every store function.
 
-    `notes` go to the store's listeners, in order, after COMMIT; a request that is rolled back leaves none. Followers
-    get them earlier, from `follow`, as soon as the part of the transaction that made them is complete. Set
-    `corrupt_rows` to a dict to read lists that skip corrupt rows and record them there. While it is None, a corrupt row
-    is an error.
+    `notes` holds the notifications that are delivered in order to the store's listeners after COMMIT. A request that is
+    rolled back produces none. Followers receive them earlier, through `follow`, as soon as the subtransaction that
+    produced them completes.
+
+    Set `corrupt_rows` to a dict to make list queries skip corrupt rows and record them there. While it is None, a
+    corrupt row is an error.
     """
 
     __slots__ = (
@@ -146,29 +148,29 @@ class Tx:
         self.notes: list[object] = []
         self.corrupt_rows: dict[Ref, None] | None = None
         self.read_ahead: ReadAhead | None = None
-        """Set for a write that was rehearsed. Nested parts do without."""
+        """Set for a rehearsed write. Subtransactions do not inherit it."""
         self.scratch: dict[Hashable, Any] = {}
-        """Values derived from the store. A nested part starts without them, and discards those of its parent."""
+        """Memoized values derived from the store. A subtransaction starts with none, and clears its parent's."""
 
     @property
     def server(self) -> str:
-        """The id of this server among those of a shared store; empty if it has the store to itself."""
+        """This server's ID in a shared store, or an empty string in a single-server store."""
         return self._pinned.server
 
     @property
     def watches(self) -> WatchTable:
-        """Raises ReadOnly in a transaction that does not come from a store, so no write can skip the table."""
+        """Raises ReadOnly if the transaction was not created by a store, so that no write can bypass the watches."""
         if self._watches is None:
             raise ReadOnly
         return self._watches
 
     @property
     def is_open(self) -> bool:
-        """False once the database has given it up."""
+        """False once the database has aborted the transaction."""
         return self._pinned.in_transaction
 
     def execute(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
-        """Rows of a prepared statement, or the result of a SQLAlchemy statement."""
+        """Execute a statement. Returns `Rows` for a prepared statement, and a SQLAlchemy result otherwise."""
         if not isinstance(statement, Statement):
             self.buffer.flush()
             return self.connection.execute(statement, parameters)
@@ -185,9 +187,9 @@ class Tx:
     def defer(
         self, statement: Statement, values: dict[str, Any], about: Scope | None = None, *, certain: bool = True
     ) -> bool:
-        """Write one row, in a later batch if the statement is `certain` to change it. Returns whether it does.
+        """Write one row, and return True if it changed. The write is batched if it is `certain` to change the row.
 
-        `about` adds tags, and columns that the statement does not name, to its scope. It only saves flushes.
+        `about` adds tags and extra columns to the statement's scope. It only serves to avoid flushes.
         """
         if not (certain and self.writable and self.buffer.deferring):
             return bool(self.write(statement, values).rowcount)
@@ -199,18 +201,18 @@ class Tx:
         return True
 
     def write(self, statement: Statement | Executable, parameters: Parameters = None) -> Any:
-        """Like `execute`, and evicts the cached rows that the statement may change. Raises ReadOnly in a snapshot."""
+        """Like `execute`, but also evict the cached rows that may be affected. Raises ReadOnly in a snapshot."""
         if not self.writable:
             raise ReadOnly
         if self.read_ahead is not None:
             self.read_ahead.clear()
         if isinstance(statement, Statement):
             self.buffer.flush()
-            done = statement.run(self._driver, self._dialect, parameters)
-            if done.rowcount:
+            cursor = statement.run(self._driver, self._dialect, parameters)
+            if cursor.rowcount:
                 for values in (parameters,) if isinstance(parameters, dict) else parameters or ({},):
                     self.cache.invalidate(statement.table, statement.scope(values))
-            return done
+            return cursor
         table = getattr(statement, "table", None)
         if table is None or table is resources or table is labels:
             self.cache.clear()
@@ -218,13 +220,13 @@ class Tx:
             self.cache.invalidate(table.name, {})
         return self.execute(statement, parameters)
 
-    def notify(self, value: object) -> None:
-        self.notes.append(value)
+    def notify(self, notification: object) -> None:
+        self.notes.append(notification)
 
     def attempt(self, fn: Callable[[Tx], T]) -> T:
-        """Run `fn` as a part of this transaction. If it raises, nothing of it is stored.
+        """Run `fn` in a subtransaction. If it raises, its writes are rolled back.
 
-        Raises TransactionLost if the database gave up the whole transaction.
+        Raises TransactionLost if the database aborted the whole transaction.
         """
         cache = self.cache
         self.scratch.clear()
@@ -245,10 +247,10 @@ class Tx:
             result = fn(part)
         except TransactionLost:
             raise
-        except BaseException as error:  # any failure of the function, SystemExit too, belongs to its caller
+        except BaseException as error:  # every exception, even SystemExit, goes to the function's caller
             self.buffer.check()
             if isinstance(error, self._pinned.errors) and not self.buffer.has_savepoint:
-                raise self.buffer.give_up() from error  # PostgreSQL accepts no statement after a failed one
+                raise self.buffer.give_up() from error  # PostgreSQL rejects all statements after a failed one
             translated = translate_error(error)
             if not self._pinned.in_transaction:
                 raise TransactionLost from translated
@@ -271,7 +273,7 @@ class Tx:
             raise TransactionLost from translate_error(error)
 
     def tell_followers(self) -> None:
-        """Pass the notes on that followers have not got yet: the writes behind them are complete."""
+        """Send followers the notifications that they have not received yet. Call only after the writes are complete."""
         if self._followed < len(self.notes):
             self._follow(self.notes[self._followed :])
             self._followed = len(self.notes)
@@ -282,25 +284,25 @@ def _no_uuid() -> str:
 
 
 def translate_error(error: BaseException) -> BaseException:
-    """An operational error of the database as the store's own: Full for a full disk, else Failed. Others stay."""
+    """Convert an operational database error to Full (disk full) or Failed. Other errors are returned unchanged."""
     cause = getattr(error, "orig", error)
     state = getattr(cause, "sqlstate", "")
     if isinstance(cause, sqlite3.OperationalError):
-        found = Full() if "full" in str(cause) else Failed(str(cause))
+        translated = Full() if "full" in str(cause) else Failed(str(cause))
     elif state == DISK_FULL:
-        found = Full()
+        translated = Full()
     elif (
         state.startswith(UNAVAILABLE)
         if state
         else WITHOUT_CONNECTION in (base.__name__ for base in type(cause).__mro__)
     ):
-        found = Failed(f"the database is not available: {describe_error(error)}")
+        translated = Failed(f"the database is not available: {describe_error(error)}")
     else:
         return error
-    found.__cause__ = error
-    return found
+    translated.__cause__ = error
+    return translated
 
 
 def describe_error(error: BaseException) -> str:
-    """The first line of the driver's message, without the statement."""
+    """Return the first line of the driver's message, without the statement."""
     return " ".join(str(getattr(error, "orig", error)).partition("\n")[0].split())

@@ -1,4 +1,4 @@
-"""Copies the state from one kind of database to the other, row by row."""
+"""Copies the state between SQLite and PostgreSQL, row by row."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ OF_RUNNING_SERVERS = (commits, servers, streams)
 
 
 def replace_rows(source: Connection, target: Connection) -> None:
-    """Make the target equal to the source, less its servers and their claims. Both have the schema of this program."""
+    """Replace the target's rows with the source's, omitting servers and their claims. Both need the current schema."""
     for table in reversed(metadata.sorted_tables):
         target.execute(delete(table))
     for table in metadata.sorted_tables:

@@ -1,14 +1,14 @@
-"""Rows that a transaction has written, and that the database gets together, as late as possible."""
+"""Buffers a transaction's writes, and sends them to the database in batches as late as possible."""
 
-# How a deferred write runs
+# Deferred writes
 #
-# 1. A function that knows the outcome of a statement from memory calls `Tx.defer` instead of `Tx.write`.
-# 2. The rows wait here until COMMIT, until a query could see one of them, or until a statement is written directly.
-#    No caller can tell that they were late.
-# 3. A part of the transaction gets its savepoint only if rows must be written before it ends. Until then, dropping its
-#    rows undoes it.
-# 4. If the database refuses a row, the function that wrote it has returned long ago. The writer then runs the whole
-#    transaction again without deferring, so that this function gets the error and the others are stored.
+# 1. A function that can predict a statement's outcome from the cache calls `Tx.defer` instead of `Tx.write`.
+# 2. The rows stay buffered until COMMIT, until a query could see one of them, or until a statement is written directly.
+#    Callers cannot observe the delay.
+# 3. A subtransaction ("part") only gets a savepoint if rows must be flushed before it ends. Until then, it is rolled
+#    back by dropping its rows.
+# 4. If the database rejects a row, the function that wrote it has already returned. The writer then reruns the whole
+#    transaction without deferring, so that this function gets the error and the other writes are stored.
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from rmctl.store.errors import RunAgain
 Row = tuple[Statement, Values, Scope]
 Run = tuple[Statement, list[Values]]
 INDEPENDENT_OWNERS = {events.name: "uid", generations.name: "uid", labels.name: "uid", queue.name: "name"}
-"""Tables in which the rows of different resources may be written in any order, and the column that tells them apart."""
+"""Tables in which different resources' rows may be reordered, mapped to the column that identifies the resource."""
 
 
 class Connection(Protocol):
@@ -44,30 +44,30 @@ class WriteBuffer:
         self._connection = connection
         self.deferring = False
         self.numbers: dict[Hashable, int] = {}
-        """Counters that save a query: a table's last row number, or a queue key's `wakes`. A rollback clears them."""
+        """Counters that avoid a query: a table's last row number, or a queue key's `wakes`. Cleared on rollback."""
         self.sequence = count()
-        """Orders the writes of this connection. It is never reset."""
+        """Orders this connection's writes. It is never reset."""
         self._rows: list[Row] = []
         self._scopes: defaultdict[str, list[Scope]] = defaultdict(list)
         """The scopes of the rows, by table."""
         self._keys: dict[tuple[Statement, str], tuple[int, set[Hashable]]] = {}
-        """For a query and a table: how many scopes have been indexed, and their values of the query's key."""
+        """Per query and table: the number of scopes indexed so far, and their values for the query's key."""
         self._parts: list[int] = []
-        """Where in the rows the open parts begin that have no savepoint, the innermost last."""
+        """The start index in `_rows` of each open subtransaction that has no savepoint, innermost last."""
         self._failure: RunAgain | None = None
 
     def reset(self) -> None:
-        """Forget the transaction: it has ended."""
+        """Clear all state at the end of a transaction."""
         self.deferring, self._failure = False, None
         self.numbers.clear()
-        self._forget_rows()
+        self._clear_rows()
 
     def add(self, statement: Statement, values: Values, scope: Scope) -> None:
         self._rows.append((statement, values, scope))
         self._scopes[statement.table].append(scope)
 
     def flush_for(self, query: Statement, parameters: Any) -> None:
-        """Write the rows if one of them could affect the result of the query."""
+        """Flush the buffer if any buffered row could affect the query's result."""
         if self._rows:
             for table in query.reads():
                 if table in self._scopes and self._affects(table, query, parameters):
@@ -78,7 +78,7 @@ class WriteBuffer:
                     return
 
     def _flush_queue(self) -> None:
-        """The queue is read between reconciles. It has no foreign keys, so other tables can keep gathering rows."""
+        """Flush only queue rows. The queue is read between reconciles and has no foreign keys, so the rest can wait."""
         self.check()
         try:
             self._write([row for row in self._rows if row[0].table == queue.name])
@@ -99,7 +99,7 @@ class WriteBuffer:
         return key in keys or ANY_KEY in keys
 
     def flush(self) -> None:
-        """Write all rows, and give each open part its savepoint. Raises RunAgain."""
+        """Write all rows, and create a savepoint for each open subtransaction. Raises RunAgain."""
         self.check()
         if not self._rows and not self._parts:
             return
@@ -112,15 +112,15 @@ class WriteBuffer:
             self._write(self._rows[start:])
         except Exception as error:
             raise self.give_up() from error
-        self._forget_rows()
+        self._clear_rows()
 
     def give_up(self) -> RunAgain:
-        """The transaction cannot be committed any more, even if a function catches the returned error."""
+        """Mark the transaction as failed, so that it cannot commit even if a function catches the returned error."""
         self._failure = RunAgain()
         return self._failure
 
     def check(self) -> None:
-        """Raises RunAgain if the transaction was given up."""
+        """Raise RunAgain if the transaction was aborted."""
         if self._failure is not None:
             raise self._failure
 
@@ -132,7 +132,7 @@ class WriteBuffer:
 
     @property
     def has_savepoint(self) -> bool:
-        """Whether the innermost open part has one."""
+        """Whether the innermost open subtransaction has a savepoint."""
         return not self._parts
 
     def end_part(self) -> None:
@@ -146,23 +146,23 @@ class WriteBuffer:
         if self._parts:
             del self._rows[self._parts.pop() :]
         else:
-            self._forget_rows()
+            self._clear_rows()
             self._connection.driver.execute("ROLLBACK TO part")
             self._connection.driver.execute("RELEASE part")
 
     def _write(self, rows: Sequence[Row]) -> None:
-        """Table by table, each in its order. Resources come first, since other rows refer to them."""
+        """Write rows grouped by table, in order within each. Resources go first, because other rows reference them."""
         tables: defaultdict[str, list[Row]] = defaultdict(list, {resources.name: []})
         for row in rows:
             tables[row[0].table].append(row)
-        for table, listed in tables.items():
+        for table, table_rows in tables.items():
             owner = INDEPENDENT_OWNERS.get(table)
-            for statement, values in _merged_runs(listed, owner) if owner else _runs(listed):
+            for statement, values in _merged_runs(table_rows, owner) if owner else _runs(table_rows):
                 changed = statement.run_all(self._connection.driver, self._connection.dialect, values)
                 if statement.single_row and changed != len(values):
-                    raise LookupError(f"{statement.table} differs from the memory of the server")
+                    raise LookupError(f"table {statement.table} does not match the server's cache")
 
-    def _forget_rows(self) -> None:
+    def _clear_rows(self) -> None:
         self._rows.clear()
         self._scopes.clear()
         self._keys.clear()
@@ -174,9 +174,9 @@ def _runs(rows: Sequence[Row]) -> list[Run]:
 
 
 def _merged_runs(rows: Sequence[Row], owner: str) -> list[Run]:
-    """A row joins the first run of its statement in which it overtakes no row of the same resource.
+    """Group rows into runs by statement. Each row joins the earliest run that preserves its resource's write order.
 
-    An insert and a delete for each of many resources thus make two runs, instead of two per resource.
+    An insert and a delete for each of many resources therefore produce two runs, rather than two per resource.
     """
     runs: list[Run] = []
     of_statement: defaultdict[Statement, list[int]] = defaultdict(list)

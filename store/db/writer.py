@@ -1,19 +1,19 @@
-"""Group commit: writes that wait together share one transaction."""
+"""Group commit: concurrent writes share one transaction."""
 
-# How a write runs
+# Life of a write
 #
-# `Writer.write(fn)` may be called from any thread. It returns once the work of `fn` is durable.
+# `Writer.write(fn)` may be called from any thread. It returns once the changes made by `fn` are durable.
 # 1. `write_all` adds the function to the open batch. If no write is in progress, the caller commits its own batch
-#    (`_lead`). Otherwise it waits, and the writer task (`run`) commits everything that has gathered meanwhile.
-# 2. `_answer` splits a batch into transactions of at most MAX_BATCH requests, and `_commit` carries out each of them.
+#    (`_lead`). Otherwise it waits, and the writer task (`run`) commits everything that has accumulated.
+# 2. `_process` splits a batch into transactions of at most MAX_BATCH requests, and `_commit` runs each of them.
 # 3. `_run_all` begins the transaction and calls each function with a `Tx`. If one of them fails, the transaction is
-#    rolled back and all run again, each in a savepoint, so that only the failing one is undone.
-# 4. Followers are told what has changed, before it is committed.
-# 5. Commit hooks run last in the same transaction. This is how resources are reconciled, and how workers claim what is
-#    due, without a commit of their own.
-# 6. Most rows reach the database together, some time after their function (`write_buffer.py`). If it refuses one, or
-#    a hook fails, everything runs again without deferring, and each hook in a savepoint.
-# 7. After COMMIT `_publish` hands the notes of all functions to the listeners. Only then do the callers return.
+#    rolled back and all are rerun, each in a savepoint, so that only the failing one is undone.
+# 4. Followers are notified of the changes before they are committed.
+# 5. Commit hooks run last, in the same transaction. This is how resources are reconciled, and how workers claim ready
+#    work, without a separate commit.
+# 6. Most rows are sent to the database in batches, after their function has returned (`write_buffer.py`). If the
+#    database rejects one, or a hook fails, everything is rerun without deferring, with each hook in a savepoint.
+# 7. After COMMIT, `_publish` delivers all notifications to the listeners. Only then do the callers return.
 
 from __future__ import annotations
 
@@ -31,41 +31,41 @@ from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, Wr
 T = TypeVar("T")
 MAX_BATCH = 256
 CROWD = 4
-"""From this many callers in a batch on, the writer waits for them to return with their next write."""
+"""After a batch with at least this many callers, the writer briefly waits for their next writes."""
 LINGER_SECONDS = 0.001
 Listener = Callable[[Sequence[object]], None]
 
 
 class CommitHook(Protocol):
-    """A write that joins the transactions of other writes, so that it costs no commit of its own."""
+    """A write that piggybacks on other writes' transactions, so that it needs no separate commit."""
 
     def applies(self, notes: Sequence[object]) -> bool:
-        """Asked before each COMMIT, with the notes of the writes so far, those of earlier hooks included."""
+        """Return True to run the hook. Called before each COMMIT with all notifications so far, from hooks too."""
         ...
 
     def run(self, tx: Tx) -> Any:
-        """Runs SQL only, like the function of a caller. If it raises, the other writes are stored all the same."""
+        """Run the hook, which may only execute SQL. If it raises, the other writes are still committed."""
         ...
 
     def committed(self, result: Any) -> None:
-        """Called with the result of the hook once it is durable."""
+        """Called with the hook's result once it is durable."""
         ...
 
 
 class Follower(Protocol):
-    """Keeps a picture of the store in memory that shows an open transaction too: hooks decide on it."""
+    """An in-memory view of the store that includes the open transaction's changes, for hooks to base decisions on."""
 
     def follow(self, notes: Sequence[object]) -> None:
-        """Called with the notes of each complete part of a transaction, while the lock `publishing` is held."""
+        """Called with the notifications of each completed subtransaction, while the `publishing` lock is held."""
         ...
 
     def reload(self, tx: Tx) -> None:
-        """Read everything again: writes were undone whose notes had been followed."""
+        """Rebuild the view from scratch, because writes that it had applied were rolled back."""
         ...
 
 
 class Request:
-    """The function of one caller, and its result or error."""
+    """One caller's write function, and its result or error."""
 
     __slots__ = ("error", "fn", "notes", "result")
 
@@ -88,14 +88,14 @@ class Batch:
 
 
 class LostByHook(TransactionLost):
-    """The database gave up the transaction while a hook ran."""
+    """The database aborted the transaction while a hook was running."""
 
 
 class Writer:
-    """Carries out every write of a store, one transaction at a time.
+    """Executes all of a store's writes, one transaction at a time.
 
     `Store.write` calls it from any thread. When a call returns, its work is durable and all listeners have seen it.
-    When a call raises, nothing of it is stored, and writes that shared its transaction are not affected.
+    When a call raises, none of its changes are stored, and other writes in the same transaction are not affected.
     """
 
     def __init__(
@@ -113,27 +113,27 @@ class Writer:
         self._cache = Cache()
         self._followers: list[Follower] = []
         self._followed = False
-        """Followers have got notes that are not committed."""
+        """True if followers have received notifications that are not yet committed."""
         self._lock = Lock()
         self._open = Batch()
         self._work = environment.signal()
         self._switch = environment.signal()
-        """Always set: a point at which the simulation may run another task."""
+        """Always set. Waiting on it gives the simulation a point at which to switch tasks."""
         self._switch.set()
         self._gathered = environment.signal()
         self._expected = 0
         self._writing = False
         self._stopping = False
         self.publishing = RLock()
-        """Held during a transaction, until every listener has seen its notes."""
+        """Held from the start of a transaction until every listener has seen its notifications."""
         self.commits = 0
         self.failed_at = -math.inf
-        """When the database last failed to write, by the monotonic clock. Heartbeats until then were not stored."""
+        """The monotonic time of the last failed write. Heartbeats before that time may not have been stored."""
 
     def write(self, fn: Callable[[Tx], T]) -> T:
-        """Run `fn` in a shared transaction and return its result after COMMIT. If `fn` raises, nothing of it is stored.
+        """Run `fn` in a shared transaction and return its result after COMMIT. If `fn` raises, it is rolled back.
 
-        `fn` runs SQL only, may run several times, and changes nothing outside of the database.
+        `fn` may be run several times, so it must only execute SQL and have no side effects outside the database.
         """
         (request,) = self.write_all((fn,))
         if request.error is not None:
@@ -141,7 +141,7 @@ class Writer:
         return cast("T", request.result)
 
     def write_all(self, functions: Sequence[Callable[[Tx], Any]]) -> list[Request]:
-        """Run several independent writes for the price of one: one that fails does not undo the others.
+        """Run several independent writes with a single commit. A failing write does not roll back the others.
 
         Returns after COMMIT. Each request holds its result or its error.
         """
@@ -154,16 +154,16 @@ class Writer:
             if self._stopping:
                 raise StoreError("the store is closed")
             batch = self._open
-            leads = not self._writing and not batch.requests
+            is_leader = not self._writing and not batch.requests
             batch.requests += requests
             batch.callers += 1
-            if leads:
+            if is_leader:
                 self._writing, self._open = True, Batch()
             else:
                 batch.done = batch.done or self._environment.signal()
                 if batch.callers == self._expected:
                     self._gathered.set()
-        if leads:
+        if is_leader:
             self._lead(batch)
         else:
             assert batch.done is not None
@@ -171,7 +171,7 @@ class Writer:
         return requests
 
     def _lead(self, batch: Batch) -> None:
-        """Commit the caller's own batch. Requests that arrived meanwhile are left to the writer task."""
+        """Commit the caller's own batch. Requests that arrived in the meantime are left to the writer task."""
         self._switch.wait()
         try:
             self._answer(batch)
@@ -187,7 +187,7 @@ class Writer:
         try:
             for start in range(0, len(batch.requests), MAX_BATCH):
                 self._commit(batch.requests[start : start + MAX_BATCH])
-        except BaseException as error:  # raised by a hook or a listener: no caller may take its write for complete
+        except BaseException as error:  # raised by a hook or a listener: no caller may assume that its write succeeded
             for request in batch.requests:
                 request.error = request.error or error
             raise
@@ -197,30 +197,30 @@ class Writer:
                 batch.done.set()
 
     def _commit(self, requests: list[Request]) -> None:
-        """Commit requests together, or one by one if the database gives up their transaction.
+        """Commit the requests together, falling back to one at a time if the database aborts the transaction.
 
-        If a hook was the reason, they are committed without hooks.
+        If a hook caused the abort, they are committed without hooks.
         """
         try:
             try:
                 self._commit_together(requests)
             except LostByHook as lost:
-                self._note_failure(lost)
+                self._record_failure(lost)
                 self._commit_together(requests, hooks=False)
         except TransactionLost as lost:
             if len(requests) == 1:
                 requests[0].error = lost.__cause__ or lost
-                self._note_failure(lost)
+                self._record_failure(lost)
                 return
             for request in requests:
                 self._commit([request])
 
-    def _note_failure(self, lost: TransactionLost) -> None:
+    def _record_failure(self, lost: TransactionLost) -> None:
         if isinstance(lost.__cause__, Failed):
             self.failed_at = self._environment.monotonic()
 
     def _commit_together(self, requests: list[Request], *, hooks: bool = True) -> None:
-        """One transaction, then the listeners. Raises TransactionLost, with nothing stored, if it was given up."""
+        """Run one transaction, then notify listeners. Raises TransactionLost, with nothing stored, if it is aborted."""
         try:
             self._run_and_commit(requests, hooks=hooks, deferring=True)
         except RunAgain:
@@ -231,20 +231,20 @@ class Writer:
             with self._rolled_back_on_error():
                 if not self._run_all(requests, savepoints=False, deferring=deferring) and len(requests) > 1:
                     self._run_all(requests, savepoints=True, deferring=deferring)
-                done = [request for request in requests if request.error is None]
-                notes = [note for request in done for note in request.notes]
-                ran = self._run_hooks(notes) if done and hooks else []
-                if done:
+                succeeded = [request for request in requests if request.error is None]
+                notifications = [notification for request in succeeded for notification in request.notes]
+                ran = self._run_hooks(notifications) if succeeded and hooks else []
+                if succeeded:
                     self._connection.buffer.flush()
-                    self._store(notes)
+                    self._store(notifications)
                 else:
                     self._roll_back()
-            if not done:
+            if not succeeded:
                 return
             self._followed = False
             self._cache.committed()
             self.commits += 1
-            self._publish([*done, *(request for _, request in ran)])
+            self._publish([*succeeded, *(request for _, request in ran)])
         for hook, request in ran:
             hook.committed(request.result)
 
@@ -254,13 +254,13 @@ class Writer:
             self._reload_followers()
 
     def _store(self, _notes: Sequence[object], /) -> None:
-        """Commit the transaction that has made these notes, durably."""
+        """Durably commit the transaction that produced these notifications."""
         self._connection.commit()
 
     def _run_all(self, requests: list[Request], *, savepoints: bool, deferring: bool) -> bool:
-        """Run requests, and leave the transaction open. Without savepoints the first failure ends it: then False.
+        """Run the requests and leave the transaction open. Without savepoints, roll back and return False on a failure.
 
-        Failures are rare, and a savepoint costs as much as a statement.
+        Savepoints are skipped on the first try, because failures are rare and each one costs as much as a statement.
         """
         self._begin()
         self._connection.buffer.deferring = deferring
@@ -272,20 +272,20 @@ class Writer:
             if request.error is not None and not savepoints:
                 self._roll_back()
                 return False
-        self._connection.buffer.flush()  # first: followers would have to read everything again if it fails
+        self._connection.buffer.flush()  # before notifying followers, which would have to reload if this failed
         for part, request in zip(parts, requests, strict=True):
             if request.error is None:
                 part.tell_followers()
         return True
 
-    def _run_hooks(self, notes: list[object]) -> list[tuple[CommitHook, Request]]:
-        """Run the hooks that apply. Returns those that succeeded.
+    def _run_hooks(self, notifications: list[object]) -> list[tuple[CommitHook, Request]]:
+        """Run the hooks that apply, and return those that succeeded.
 
-        They get savepoints only after a failure: within one, each further savepoint costs SQLite more than the last.
+        Hooks only get savepoints after a failure, because inside a savepoint each further one costs SQLite more.
         """
         ran, buffer = [], self._connection.buffer
         for hook in self._hooks:
-            if not hook.applies(notes):
+            if not hook.applies(notifications):
                 continue
             request, part = Request(hook.run), self._transaction()
             try:
@@ -296,7 +296,7 @@ class Writer:
                 raise LostByHook from lost.__cause__
             if request.error is None:
                 part.tell_followers()
-                notes += request.notes
+                notifications += request.notes
                 ran.append((hook, request))
             elif buffer.deferring:
                 raise buffer.give_up() from request.error
@@ -312,7 +312,7 @@ class Writer:
             writable=True,
             new_uuid=environment.uuid,
             watches=self._watches,
-            follow=self._tell_followers,
+            follow=self._notify_followers,
             cache=self._cache,
         )
 
@@ -322,7 +322,7 @@ class Writer:
             request.result = tx.attempt(request.fn) if savepoint else request.fn(tx)
         except TransactionLost:
             raise
-        except BaseException as error:  # any failure of the function, SystemExit too, belongs to its caller
+        except BaseException as error:  # every exception, even SystemExit, goes to the function's caller
             self._connection.buffer.check()
             if not self._connection.in_transaction:
                 raise TransactionLost from translate_error(error)
@@ -332,11 +332,11 @@ class Writer:
 
     @contextmanager
     def _rolled_back_on_error(self) -> Iterator[None]:
-        """Roll back on any error. Errors of the database become TransactionLost."""
+        """Roll back on any error, and convert database errors to TransactionLost."""
         try:
             yield
         except TransactionLost as lost:
-            if isinstance(lost, RunAgain):  # the memory may have been wrong
+            if isinstance(lost, RunAgain):  # the cache may have been stale
                 self._cache.clear()
             self._roll_back()
             raise
@@ -348,7 +348,7 @@ class Writer:
             raise
 
     def _roll_back(self) -> None:
-        """Undo the transaction. If the database cannot be read now, followers are told by the next transaction."""
+        """Roll back and reload followers. If the database is unreadable, the next transaction reloads them."""
         self._connection.rollback()
         self._cache.undo()
         if self._followed:
@@ -357,40 +357,40 @@ class Writer:
                 self._reload_followers()
             self._connection.rollback()
 
-    def _tell_followers(self, notes: Sequence[object]) -> None:
+    def _notify_followers(self, notifications: Sequence[object]) -> None:
         self._followed = True
         for follower in self._followers:
-            follower.follow(notes)
+            follower.follow(notifications)
 
     def _reload_followers(self) -> None:
-        """Let followers read the state of the open transaction."""
+        """Reload the followers from the open transaction."""
         tx = Tx(self._connection, self._environment.now(), writable=False)
         for follower in self._followers:
             follower.reload(tx)
         self._followed = False
 
-    def _publish(self, done: list[Request]) -> None:
-        notes = [note for request in done for note in request.notes]
-        if notes:
+    def _publish(self, succeeded: list[Request]) -> None:
+        notifications = [notification for request in succeeded for notification in request.notes]
+        if notifications:
             for listener in self._listeners:
-                listener(notes)
+                listener(notifications)
 
     def add_follower(self, follower: Follower) -> None:
         self._followers.append(follower)
 
     def add_hook(self, hook: CommitHook) -> None:
-        """Offer each transaction to a hook from now on."""
+        """Register a hook for all future transactions."""
         self._hooks.append(hook)
 
     def run(self) -> None:
-        """The writer task: commit the batches that gather while others commit, until `stop`, and then the last ones."""
+        """Run the writer task, which commits the batches that accumulate during other commits. Drains on `stop`."""
         while True:
             self._work.wait()
             self._work.clear()
             while (batch := self._next()) is not None:
                 try:
                     self._answer(batch)
-                    self._gather(batch.callers)
+                    self._linger(batch.callers)
                 except BaseException:
                     self._work.set()
                     raise
@@ -408,19 +408,19 @@ class Writer:
             self._writing, self._open = True, Batch()
             return batch
 
-    def _gather(self, callers: int) -> None:
-        """Wait a moment for the callers that were just answered.
+    def _linger(self, callers: int) -> None:
+        """Wait briefly for the callers of the previous batch to submit their next writes.
 
-        Many of them are likely to write again at once. Without the wait, one half of them would always wait for the
-        commit of the other half.
+        Many of them are likely to write again immediately. Without the wait, half of them would always be waiting for
+        the other half's commit.
         """
         if callers < CROWD:
             return
         self._gathered.clear()
         with self._lock:
             self._expected = callers
-            waits = self._open.callers < callers and not self._stopping
-        if waits:
+            should_wait = self._open.callers < callers and not self._stopping
+        if should_wait:
             self._gathered.wait(LINGER_SECONDS)
         self._expected = 0
 

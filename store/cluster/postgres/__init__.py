@@ -1,1 +1,1 @@
-"""The store on PostgreSQL, whose driver is an extra."""
+"""The PostgreSQL backend. Its driver is an optional dependency."""

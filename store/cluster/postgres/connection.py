@@ -1,4 +1,4 @@
-"""Transactions on PostgreSQL: one writer at a time among all servers, and the flush after the lock."""
+"""PostgreSQL transactions: one writer at a time across all servers, with the WAL flushed after the lock is released."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from rmctl.store.cluster.writer import SharedConnection
 
 CHANNEL = "rmctl"
 STALLED_SECONDS = 5
-"""A server that holds the lock and sends nothing for this long loses its transaction, if another one waits."""
+"""If the lock holder is idle for this long while another server is waiting, its transaction is terminated."""
 TAKE_LOCK = f"""
 {WRITE}; SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {{milliseconds}};
 SELECT extract(epoch FROM clock_timestamp())::float8 FROM pg_advisory_xact_lock({LOCK})
 """  # noqa: S608 (constants)
 FLUSH = "SELECT (SELECT coalesce(max(number), 0) FROM commits), pg_logical_emit_message(true, 'rmctl', '')"
-"""A synchronous commit. The log is written in order, so every commit that it sees is durable after it."""
+"""Forces a synchronous commit. The WAL is written in order, so every commit visible to it is durable afterwards."""
 UNCONFIRMED = "a commit was not confirmed within {seconds:g} s; if there is a synchronous replica, it may be down"
 
 
 class PostgresConnection(SharedConnection):
-    """Connects again at the beginning of a transaction if the database has ended the connection."""
+    """A connection that reconnects at the start of a transaction if the database has closed it."""
 
     def __init__(
         self,
@@ -41,9 +41,9 @@ class PostgresConnection(SharedConnection):
         flushed: Callable[[int], None],
         timed_out: Callable[[Unavailable], None] | None = None,
     ) -> None:
-        """`flushed` is called with the number of a commit that is durable.
+        """`flushed` is called with the number of a commit once that commit is durable.
 
-        Only the writer's connection has `timed_out`, which is called after a missed deadline.
+        `timed_out` is called after a missed deadline. It is only set on the writer's connection.
         """
         super().__init__(engine.connect(), server)
         self.driver.on_timeout = timed_out
@@ -67,14 +67,14 @@ class PostgresConnection(SharedConnection):
             self._begin()
 
     def begin_verified(self, known: Position) -> int:
-        """Begin a snapshot that contains `known`, on another host if need be. Returns the number of its last commit."""
+        """Begin a snapshot that contains `known`, switching hosts if necessary. Returns its last commit number."""
         for _ in range(2):
             self.begin(writing=False)
             head = find_head(self.driver, known)
             if head is not None:
                 return head
             self.close()
-        raise Unavailable("it lacks commits that this server has seen")
+        raise Unavailable("it is missing commits that this server has seen")
 
     def _reconnect(self) -> None:
         self.close()
@@ -106,14 +106,14 @@ class PostgresConnection(SharedConnection):
             raise
 
     def _take_lock(self) -> float:
-        """Returns the time of the database."""
+        """Acquire the write lock, and return the database's current time."""
         cursor = self.driver.execute(self._take_lock_sql)
         while cursor.nextset():
             pass
         return float(cursor.fetchone()[0])
 
     def rollback(self) -> None:
-        """A snapshot is committed instead, since the driver drops its prepared statements at a rollback."""
+        """Roll back a write, but commit a snapshot, because psycopg drops its prepared statements on rollback."""
         self.buffer.reset()
         with suppress(*self.errors):  # a lost connection has no transaction
             if self.in_transaction:

@@ -1,4 +1,4 @@
-"""Compiles the statements and tables of the store, which are written for SQLite, to the same meaning on PostgreSQL."""
+"""A SQLAlchemy dialect that gives the store's SQLite statements and tables the same semantics on PostgreSQL."""
 
 # mypy: allow-untyped-calls, no-warn-return-any
 
@@ -20,7 +20,7 @@ AS 'BEGIN RETURN document::json IS NOT NULL; EXCEPTION WHEN data_exception THEN 
 
 class Statements(PGCompiler_psycopg):
     def _on_conflict_target(self, clause: Any, **options: Any) -> str:
-        """The upsert of SQLite lacks only the name of a constraint."""
+        """Accept SQLite's upsert clause, which differs only in having no constraint name."""
         clause = copy(clause)
         clause.constraint_target = None
         return super()._on_conflict_target(clause, **options)
@@ -32,7 +32,7 @@ class Statements(PGCompiler_psycopg):
         return ("greatest" if len(call.clauses) > 1 else "max") + self.function_argspec(call, **options)
 
     def visit_json_extract_func(self, call: Any, **options: Any) -> str:
-        """The value as text. PostgreSQL refuses a document that has an escaped null character anywhere."""
+        """Extract the value as text. PostgreSQL rejects documents with an escaped NUL anywhere, so replace those."""
         document, path = call.clauses
         steps = ",".join(re.findall(r"-?\w+", path.value))
         return rf"(replace({self.process(document, **options)}, '\u0000', '\ufffd')::json #>> '{{{steps}}}')"
@@ -40,14 +40,18 @@ class Statements(PGCompiler_psycopg):
 
 class Tables(PGDDLCompiler):
     def get_column_specification(self, column: Any, **options: Any) -> str:
-        """Texts are ordered by their bytes, whatever the locale of the database. The store numbers rows itself."""
-        found: str = super().get_column_specification(column, **options)
-        return f'{found} COLLATE "C"' if isinstance(column.type, Text) else found.replace(" SERIAL", " BIGINT")
+        """Sort text bytewise regardless of the database's locale, and omit sequences: the store assigns row IDs."""
+        specification: str = super().get_column_specification(column, **options)
+        return (
+            f'{specification} COLLATE "C"'
+            if isinstance(column.type, Text)
+            else specification.replace(" SERIAL", " BIGINT")
+        )
 
 
 class Types(PGTypeCompiler):
     def visit_integer(self, type_: Any, **options: Any) -> str:
-        """Integers of SQLite have 64 bits."""
+        """Use BIGINT, because SQLite integers are 64-bit."""
         return self.visit_BIGINT(type_, **options)
 
 

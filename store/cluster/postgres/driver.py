@@ -1,4 +1,4 @@
-"""The psycopg connection of the store: every call has a deadline, and values convert as they do on SQLite."""
+"""The store's psycopg connection, with a deadline on every call and SQLite-compatible value conversion."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ LOCK = int.from_bytes(b"rmctl", "big")
 """The advisory lock that every write transaction holds."""
 CANCEL_SECONDS = 1.0
 MAX_CACHED_PARAMETERS = 50
-"""psycopg parses a query with more parameters again each time it runs."""
+"""psycopg reparses a query on every execution if it has more parameters than this."""
 NO_RESPONSE = "no response within {seconds:g} s"
 SESSION = """
 SET jit = off; SET enable_seqscan = off; SET standard_conforming_strings = on; SET client_encoding = 'UTF8';
 SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'
 """
-"""Plans that are made while a table is empty must still use its index once it has grown."""
+"""Disables sequential scans, so that a plan cached while a table was empty still uses the index once it has grown."""
 END_STALLED = """
 SELECT pid, pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
 WHERE locktype = 'advisory' AND granted AND (classid::bigint << 32 | objid::bigint) = %s
@@ -47,11 +47,11 @@ class TimedOut(Unavailable):
 
 
 class LockTimedOut(Unavailable):
-    """The database responds, but another transaction keeps the write lock."""
+    """The database is responding, but another transaction is holding the write lock."""
 
 
 class Driver(psycopg.Connection[Any]):
-    """A connection that begins no transaction by itself."""
+    """A connection in autocommit mode, which never begins a transaction implicitly."""
 
     timeout_seconds: float
     timeout_message = NO_RESPONSE
@@ -71,7 +71,7 @@ class Driver(psycopg.Connection[Any]):
         return self.pgconn.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
     def wait(self, gen: Generator[Any, Any, T], *args: Any, **options: Any) -> T:
-        """All I/O of psycopg passes through here, so no statement can lack the deadline. Raises TimedOut."""
+        """Enforce the deadline here, where all of psycopg's I/O passes through. Raises TimedOut."""
         try:
             return super().wait(self._with_deadline(gen), *args, **options)
         except TimedOut as error:
@@ -81,7 +81,7 @@ class Driver(psycopg.Connection[Any]):
             raise
 
     def _with_deadline(self, operation: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
-        """The operation is resumed whenever its socket is ready, and several times per second while it is not."""
+        """Wrap `operation`, which psycopg resumes when the socket is ready, and several times per second otherwise."""
         deadline = monotonic() + self.timeout_seconds
         try:
             waits_for = next(operation)
@@ -93,9 +93,9 @@ class Driver(psycopg.Connection[Any]):
         raise TimedOut(self.timeout_message.format(seconds=self.timeout_seconds))
 
     def _abandon(self) -> None:
-        """A backend that is waiting for a replica does not notice a closed socket, and would hold its slot for good.
+        """Cancel and close. A backend waiting for a replica ignores a closed socket, and would hold its slot forever.
 
-        Cancelling that wait reports the commit as successful, so the result must never be read.
+        PostgreSQL reports the commit as successful when that wait is cancelled, so the result must never be read.
         """
         if psycopg.capabilities.has_cancel_safe():  # older versions of libpq cancel without a timeout
             with suppress(psycopg.Error):
@@ -105,16 +105,18 @@ class Driver(psycopg.Connection[Any]):
     def wait_for_lock(self, begin: Callable[[], object], *, seconds: float, stalled_seconds: float) -> None:
         """Retry `begin`, which takes the write lock with a `lock_timeout`. Raises LockTimedOut after `seconds`.
 
-        A holder that has sent nothing for `stalled_seconds` loses its transaction.
+        If the lock holder has been idle for `stalled_seconds`, its transaction is terminated.
         """
         deadline = monotonic() + seconds
         while True:
             try:
                 begin()
             except LockNotAvailable:
-                self.execute("COMMIT")  # of a failed transaction, which rolls it back
+                self.execute("COMMIT")  # the transaction has failed, so this rolls it back
                 for pid, _ in self.execute(END_STALLED, (LOCK, stalled_seconds)):
-                    log.warning("ended the connection of a stalled server that held the write lock", backend=pid)
+                    log.warning(
+                        "terminated the connection of a stalled server that was holding the write lock", backend=pid
+                    )
                 if monotonic() > deadline:
                     raise LockTimedOut(f"another transaction has held the write lock for {seconds:g} s") from None
             else:
@@ -126,33 +128,33 @@ class Driver(psycopg.Connection[Any]):
         return super().execute(query, params, **options)
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> psycopg.Cursor[Any]:
-        listed = list(rows)
-        if len(listed) == 1:  # a pipeline would cost more than it saves
-            return self.execute(sql, listed[0])
+        batch = list(rows)
+        if len(batch) == 1:  # a pipeline would cost more than it saves
+            return self.execute(sql, batch[0])
         cursor = self.cursor()
-        cursor.executemany(sql, listed)
+        cursor.executemany(sql, batch)
         return cursor
 
     def value(self, query: str) -> Any:
-        """The first column of the first row. The query is not prepared, so it also works through any pooler."""
+        """Return the first column of the first row. The query is not prepared, so it works through any pooler."""
         return self.execute(query, prepare=False).fetchall()[0][0]
 
 
 @lru_cache(maxsize=256)
 def _numbered(query: str, parameters: int) -> bytes:
-    """The query with the placeholders of PostgreSQL, `$1` and so on, instead of `%s`."""
+    """Replace the `%s` placeholders with PostgreSQL's `$1`, `$2` and so on."""
     return (query % tuple(f"${number + 1}" for number in range(parameters))).encode()
 
 
 class TextDumper(Dumper):
-    """PostgreSQL refuses null characters. JSON escapes them, so only messages can have one."""
+    """Replaces NUL characters, which PostgreSQL rejects. JSON escapes them, so they can only occur in messages."""
 
     def dump(self, obj: str) -> bytes:
         return obj.replace("\0", "\ufffd").encode()
 
 
 class SumLoader(Loader):
-    """Sums of integers are integers, not decimals."""
+    """Loads sums of integers as int rather than Decimal."""
 
     def load(self, data: Buffer) -> float:
         text = bytes(data)

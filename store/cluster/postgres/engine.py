@@ -19,22 +19,22 @@ SNAPSHOT = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 WRITE = "BEGIN ISOLATION LEVEL READ COMMITTED"
 TAKE_LOCK = f"{WRITE}; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({LOCK}); SET LOCAL lock_timeout = 0"
 MAINTENANCE_SECONDS = 600.0
-"""The deadline of a statement of a migration or a restore, which may rewrite a whole table."""
+"""The statement timeout for migrations and restores, which may rewrite a whole table."""
 MAINTENANCE_STALLED_SECONDS = 30.0
-"""Longer than among running servers: the holder of the lock may be another server that is preparing the schema."""
+"""Longer than the limit for running servers, because the lock holder may be a server that is migrating the schema."""
 
 registry.register("postgresql.rmctl", "rmctl.store.cluster.postgres.dialect", "Dialect")
 
 
 def open_engine(url: str) -> Engine:
-    """For a command that works without a server. Raises Refused for a bad URL."""
+    """Create an engine for a command that runs without a server. Raises Refused if the URL is invalid."""
     return engine_for(Hosts(url, TIMEOUT_SECONDS))
 
 
 def engine_for(hosts: Hosts) -> Engine:
     """As on SQLite, a transaction takes the write lock unless its connection has the execution option `rm_read`.
 
-    The writer and the readers of a server begin their transactions on the driver instead.
+    A server's writer and readers bypass this, and begin their transactions directly on the driver.
     """
     engine = create_engine(
         "postgresql+rmctl://",

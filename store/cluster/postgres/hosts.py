@@ -1,7 +1,7 @@
-"""Chooses among the hosts of a database, and verifies every new connection.
+"""Selects one of a database's hosts, and verifies every new connection.
 
-A former primary that restarts after a failover accepts writes again, so `target_session_attrs` cannot tell it from the
-current one. Its timeline can: each promotion starts a higher one.
+A former primary that restarts after a failover accepts writes again, so `target_session_attrs` cannot distinguish it
+from the current primary. The timeline can, because each promotion increments it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class SharedSessions(Unavailable):
 
 @dataclass(frozen=True)
 class Candidate:
-    """An open connection to one host, and what that host holds."""
+    """An open connection to one host, and the state of that host's data."""
 
     parameters: Parameters
     driver: Driver
@@ -47,29 +47,29 @@ class Candidate:
     timeline: int
     revision: int
     up_to_date: bool
-    """It has the newest commit that this server knows to be durable."""
+    """True if the host has the newest commit that this server knows to be durable."""
 
 
 class Hosts:
-    """Opens the connections of one process. They go to one host for as long as that host passes verification."""
+    """Opens a process's connections, sticking to one host for as long as it passes verification."""
 
     def __init__(self, url: str, timeout_seconds: float) -> None:
         self.timeout_seconds = timeout_seconds
         self.store = ""
-        """The id of the expected store, if it is known."""
+        """The ID of the expected store, if known."""
         self.durable: Callable[[], Position] | None = None
-        """The newest commit that the server has acted on. None until the store is open."""
+        """Returns the newest commit that the server has acted on. None until the store is open."""
         self.current = ""
-        """The chosen host, for people."""
+        """The display name of the selected host."""
         self.unreachable: tuple[str, ...] = ()
-        """The hosts that could not be compared with it."""
+        """The hosts that could not be reached when the current host was selected."""
         self._parameters = parameters_of(url)
         self._chosen: Parameters | None = None
         self._timeline = 0
         self._pooler_checked: set[str] = set()
 
     def connect(self) -> Driver:
-        """Raises an error of psycopg if no host can be used."""
+        """Connect to the best host. Raises psycopg.Error if no host is usable."""
         attempts: list[Parameters] = list(conninfo_attempts(self._parameters))
         attempts.sort(key=lambda parameters: parameters != self._chosen)
         candidates: list[Candidate] = []
@@ -98,15 +98,18 @@ class Hosts:
         self._chosen = None
 
     def _choose(self, candidates: list[Candidate], errors: dict[str, psycopg.Error]) -> Candidate:
-        """The latest primary. If that one has lost commits, the writer finds out and stops the server."""
+        """Select the most recent primary. If it has lost commits, the writer detects that and stops the server."""
         if not candidates:
             raise _combine(errors)
-        best = max(candidates, key=lambda one: (one.store == self.store != "", one.timeline, one.revision))
+        best = max(
+            candidates,
+            key=lambda candidate: (candidate.store == self.store != "", candidate.timeline, candidate.revision),
+        )
         host = hosts_of(best.parameters)
         if self.durable is not None and best.store != self.store:
             raise _combine({host: Unavailable(f"it does not hold store {self.store}"), **errors})
         if not best.up_to_date and best.timeline < self._timeline:
-            raise _combine({host: Unavailable("it is a former primary that lacks the latest commits"), **errors})
+            raise _combine({host: Unavailable("it is a former primary that is missing the latest commits"), **errors})
         reached = {hosts_of(candidate.parameters) for candidate in candidates}
         self.current, self.unreachable = host, tuple(name for name in errors if name not in reached)
         self._chosen, self._timeline = best.parameters, best.timeline
@@ -117,7 +120,7 @@ class Hosts:
             driver = undo.enter_context(closing(Driver.open(parameters, self.timeout_seconds)))
             driver.timeout_message = POOL_FULL
             if hosts_of(parameters) not in self._pooler_checked:
-                _refuse_shared_sessions(driver, parameters)
+                _check_session_mode(driver, parameters)
                 self._pooler_checked.add(hosts_of(parameters))
             driver.execute(SESSION)
             driver.timeout_message = NO_RESPONSE
@@ -131,13 +134,13 @@ class Hosts:
 
 
 def find_head(driver: Driver, known: Position) -> int | None:
-    """The number of the newest commit; None if the database lacks `known`. Old commits may have been trimmed."""
+    """Return the newest commit number, or None if `known` is missing. Tolerates `known` having been trimmed."""
     ((head, server),) = driver.execute(HISTORY, (known.number,)).fetchall()
     return int(head) if head >= known.number and server in (None, known.server) else None
 
 
 def _timeline(driver: Driver) -> int:
-    """0 if the host does not reveal it, as a standby does not. Hosts are then compared by their revision alone."""
+    """Return the host's timeline, or 0 if it reports none, as on a standby. Hosts are then compared by revision."""
     try:
         return int(driver.value(TIMELINE), 16)
     except psycopg.Error:
@@ -146,10 +149,10 @@ def _timeline(driver: Driver) -> int:
         return 0
 
 
-def _refuse_shared_sessions(driver: Driver, parameters: Parameters) -> None:
-    """Raises SharedSessions if a pooler moves this connection between backends, or lends its backend to another."""
+def _check_session_mode(driver: Driver, parameters: Parameters) -> None:
+    """Raise SharedSessions if a pooler moves this connection between backends, or shares its backend."""
     backend = driver.value(BACKEND)
-    if backend == driver.info.backend_pid:  # a pooler makes up the process id that it reports at login
+    if backend == driver.info.backend_pid:  # a pooler reports a fake process ID at login
         return
     shared = driver.value(BACKEND) != backend
     with (
@@ -162,7 +165,7 @@ def _refuse_shared_sessions(driver: Driver, parameters: Parameters) -> None:
 
 
 def _combine(errors: dict[str, psycopg.Error]) -> psycopg.Error:
-    """One error that names each host. It is a timeout if any of them timed out."""
-    slow = any(isinstance(error, TimedOut | ConnectionTimeout) for error in errors.values())
+    """Combine per-host errors into one error, which is a timeout if any host timed out."""
+    timed_out = any(isinstance(error, TimedOut | ConnectionTimeout) for error in errors.values())
     message = "; ".join(f"{host or 'the default host'}: {describe_error(error)}" for host, error in errors.items())
-    return TimedOut(message) if slow else Unavailable(message)
+    return TimedOut(message) if timed_out else Unavailable(message)

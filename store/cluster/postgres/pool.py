@@ -1,4 +1,4 @@
-"""A bounded pool of connections for reading."""
+"""A bounded pool of read connections."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ GROW_BACKOFF_SECONDS = 30.0
 
 
 class Pool:
-    """Only the first connection is opened by a caller. The others are opened in the background.
+    """A connection pool that grows in the background. Only the first connection is opened on a caller's thread.
 
-    A caller takes whichever connection becomes free first, so it never waits at a pooler that has no more to give.
+    Callers take whichever connection becomes free first, so they never block on an exhausted external pooler.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Pool:
 
     @contextmanager
     def lease(self) -> Iterator[PostgresConnection]:
-        """A connection whose transaction ends with the block. Raises Failed if none is free within the deadline."""
+        """Lease a connection, and end its transaction on exit. Raises Failed if none becomes free in time."""
         connection = self._take()
         generation = self._generation
         try:
@@ -62,7 +62,7 @@ class Pool:
                 self._put(connection, generation)
 
     def reset(self) -> None:
-        """Close every connection, those in use when they return. Waiting callers check the server's health again."""
+        """Close idle connections now, and leased ones on return. Waiting callers recheck the server's health."""
         with self._changed:
             self._generation += 1
             self._grow_after = -math.inf
@@ -75,7 +75,7 @@ class Pool:
         self.reset()
 
     def _take(self) -> PostgresConnection | None:
-        """None if the caller is to open the first connection."""
+        """Take an idle connection, or return None if the caller must open the first one."""
         seconds = self._health.timeout_seconds
         deadline = self._environment.monotonic() + seconds
         with self._changed:

@@ -1,4 +1,4 @@
-"""Restores a backup into a database on PostgreSQL that no server uses."""
+"""Restores a backup into a PostgreSQL database that no server is using."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from rmctl.store.maintenance import restore as files
 
 
 def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace: bool = False) -> files.Restored:
-    """Like the restore into a folder, in one transaction. Raises Refused.
+    """Restore a backup in one transaction, with the same checks as a restore to SQLite. Raises Refused.
 
-    The replaced content of the database is kept in `folder`, and a database file in there is moved aside.
+    The database's previous contents are saved in the data directory, and any SQLite database there is moved aside.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as stack, refusing(url):
@@ -35,28 +35,28 @@ def restore(file: Path, url: str, folder: Path, *, by: str, now: float, replace:
         verified = files.restore(file, scratch, by=by, now=now).verified
         source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
         Schema().migrate(source)
-        _refuse_runs_on_dbos(source, file)
-        aside = None
+        _check_no_dbos_runs(source, file)
+        saved_copy = None
         with open_engine(url).begin() as target:
             schema.prepare(target, Schema())
             schema.refuse_running_servers(target, "restore")
             if find_store_id(target) is not None:
                 if not replace:
                     raise Refused(f"{describe(url)} already holds a database")
-                aside = folder / f"replaced-{int(now)}.db"
-                backups.copy_rows(target, aside)
+                saved_copy = folder / f"replaced-{int(now)}.db"
+                backups.copy_rows(target, saved_copy)
             replace_rows(source, target)
             target.exec_driver_sql("ANALYZE")
         lock.name_store(find_store_id(source) or "")
         moved = files.move_aside(folder, now) if (folder / sqlite.DATABASE).exists() else None
-    return files.Restored(verified, aside or moved)
+    return files.Restored(verified, saved_copy or moved)
 
 
-def _refuse_runs_on_dbos(source: Connection, file: Path) -> None:
+def _check_no_dbos_runs(source: Connection, file: Path) -> None:
     unfinished = (workflow_runs.c.engine == "dbos", workflow_runs.c.state.in_(sorted(ACTIVE)))
     run = source.execute(select(workflow_runs.c.run_id).where(*unfinished)).scalar()
     if run is not None:
         raise Refused(
-            f"{file}: run {run} keeps its steps in {sqlite.WORKFLOW_FILE}, which cannot move to PostgreSQL: "
-            "let it finish or cancel it, then make another backup"
+            f"{file}: run {run} stores its steps in {sqlite.WORKFLOW_FILE}, which cannot be migrated to PostgreSQL: "
+            "let it finish or cancel it, then take a new backup"
         )

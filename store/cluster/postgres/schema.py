@@ -1,4 +1,4 @@
-"""Creates and migrates the schema on PostgreSQL, under the write lock: of servers that start together one does it."""
+"""Creates and migrates the PostgreSQL schema under the write lock, so that concurrent server starts are safe."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ OLDEST_VERSION = 14
 
 
 def prepare(connection: Connection, schema: Schema) -> None:
-    """Bring the database to the schema of this program, in the open transaction. Raises Refused."""
-    found = find_revision(connection)
-    if found is None:
+    """Create or migrate the schema in the open transaction. Raises Refused."""
+    revision = find_revision(connection)
+    if revision is None:
         _create(connection, schema)
-    elif found not in schema.known:
-        raise Newer(found, schema.head)
-    elif found != schema.head:
-        refuse_running_servers(connection, f"migrate schema {found} to {schema.head}")
+    elif revision not in schema.known:
+        raise Newer(revision, schema.head)
+    elif revision != schema.head:
+        refuse_running_servers(connection, f"migrate schema {revision} to {schema.head}")
         schema.migrate(connection)
 
 
@@ -29,19 +29,21 @@ def refuse_running_servers(connection: Connection, purpose: str) -> None:
     recent = servers.c.renewed_at > extract("epoch", func.clock_timestamp()) - LEASE_SECONDS
     names = connection.execute(select(servers.c.name).where(recent).order_by(servers.c.name)).scalars().all()
     if names:
-        raise Refused(f"cannot {purpose} while servers use the database: stop {', '.join(names)} first")
+        raise Refused(f"cannot {purpose} while servers are using the database: stop {', '.join(names)} first")
 
 
 def _create(connection: Connection, schema: Schema) -> None:
-    """The tables as they are today: the earlier migrations are for SQLite alone."""
+    """Create the current tables directly, because the early migrations only run on SQLite."""
     version = int((connection.dialect.server_version_info or (0,))[0])
     if version < OLDEST_VERSION:
         raise Refused(f"PostgreSQL {version} is too old: use {OLDEST_VERSION} or newer")
     encoding = connection.exec_driver_sql("SHOW server_encoding").scalar_one()
     if encoding != "UTF8":
-        raise Refused(f"the database has the encoding {encoding}: create one with `createdb -E UTF8 -T template0`")
+        raise Refused(
+            f"the database encoding is {encoding}, not UTF8: create a database with `createdb -E UTF8 -T template0`"
+        )
     if tables := sorted(inspect(connection).get_table_names()):
-        raise Refused(f"the database has tables of another program, such as {tables[0]}: use an empty one")
+        raise Refused(f"the database contains another program's tables, such as {tables[0]}: use an empty database")
     connection.exec_driver_sql(FUNCTIONS)
     metadata.create_all(connection, checkfirst=False)
     schema.stamp(connection)

@@ -1,4 +1,4 @@
-"""The store of a server whose state is in PostgreSQL."""
+"""The store implementation for PostgreSQL."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from rmctl.store.errors import Refused
 
 ERRORS = (DBAPIError, psycopg.Error)
 RESERVED_CONNECTIONS = 3
-"""One each to write, to listen for the commits of other servers, and to flush them for readers."""
+"""One connection each for writing, listening for other servers' commits, and flushing those commits for readers."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class OpenSnapshot(threading.local):
 
 
 class PostgresStore(SharedStore):
-    """The data folder has no state, only the sockets and keys of this server."""
+    """A store in PostgreSQL. The data directory holds only this server's sockets and keys."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class PostgresStore(SharedStore):
         self._hosts = hosts
         self._clock = clock
         self._durable = 0
-        """The number of a commit that a crash of the database cannot undo."""
+        """The number of a commit that is known to survive a database crash."""
         self._open = OpenSnapshot()
         health = Health(limits.timeout_seconds)
         self._reading = Pool(self._open_connection, limits.connections - RESERVED_CONNECTIONS, environment, health)
@@ -87,33 +87,33 @@ class PostgresStore(SharedStore):
         *,
         limits: Limits = Limits(),
     ) -> PostgresStore:
-        """Open the store, and create it in an empty database. Sets `clock`. Raises Refused."""
+        """Open the store, initializing it if the database is empty, and synchronize `clock`. Raises Refused."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with ExitStack() as undo, refusing(url):
             lock = lock_folder(folder)
             undo.callback(lock.release)
             if (folder / DATABASE).exists():
                 raise Refused(
-                    f"{folder} holds a database of its own: move it to PostgreSQL with `rmctl restore --store`, "
-                    "or choose another folder with --data"
+                    f"{folder} contains a SQLite database: migrate it to PostgreSQL with `rmctl restore --store`, "
+                    "or choose another directory with --data"
                 )
             hosts = Hosts(url, limits.timeout_seconds)
             hosts.store = lock.store
             engine = engine_for(hosts)
             with engine.begin() as connection:
                 schema.prepare(connection, Schema(migrations))
-                hosts.store = found = ensure_store_id(connection, environment)
-                if lock.store not in ("", found):
+                hosts.store = store_id = ensure_store_id(connection, environment)
+                if lock.store not in ("", store_id):
                     raise Refused(
                         f"{describe(url)} does not hold store {lock.store}, which this server used before: "
                         f"check --store, restore a backup, or remove {lock.path} to use it anyway"
                     )
-            lock.name_store(found)
+            lock.name_store(store_id)
             store = cls(url, engine, environment, watches, hosts=hosts, clock=clock, lock=lock, limits=limits)
             undo.pop_all()
             undo.callback(store.close)
-            store._refuse_lost_revisions(lock.revision)
-            with store._flushing.lease():  # opened now, before readers can fill the pool of a pooler
+            store._check_no_lost_revisions(lock.revision)
+            with store._flushing.lease():  # connect now, before readers can exhaust an external pooler
                 pass
             undo.pop_all()
         store.subscribe(store._record_revision)
@@ -124,8 +124,8 @@ class PostgresStore(SharedStore):
     def address(self) -> str:
         return describe(self.url)
 
-    def _refuse_lost_revisions(self, seen: int) -> None:
-        """Raises Refused if the database ends before a revision that this server has seen in an earlier run."""
+    def _check_no_lost_revisions(self, seen: int) -> None:
+        """Raise Refused if the database is missing a revision that this server saw in an earlier run."""
         with self.read() as tx:
             newest = changes.head(tx)
         if newest >= seen:
@@ -133,7 +133,7 @@ class PostgresStore(SharedStore):
         if others := ", ".join(self._hosts.unreachable):
             advice = (
                 f"Only {self._hosts.current} could be checked, and {others} may have them. "
-                "Bring that host back, or remove it from the URL if it is lost for good"
+                "Bring that host back, or remove it from the URL if it is permanently lost"
             )
         else:
             advice = (
@@ -150,7 +150,7 @@ class PostgresStore(SharedStore):
         self._environment.spawn("listener", self._listen)
 
     def _listen(self) -> None:
-        """Notifications only save time: the commits of other servers are also read every second."""
+        """Listen for commit notifications. They only reduce latency, because the commit log is also polled."""
         while not self._closing.is_set():
             with suppress(psycopg.Error), closing(self._hosts.connect()) as driver:
                 driver.timeout_seconds += POLL_SECONDS
@@ -167,7 +167,7 @@ class PostgresStore(SharedStore):
 
     def _open_connection(self, timed_out: Callable[[Unavailable], None] | None = None) -> PostgresConnection:
         return PostgresConnection(
-            self.engine, self._hosts, self._clock, self.server, flushed=self._note_durable, timed_out=timed_out
+            self.engine, self._hosts, self._clock, self.server, flushed=self._mark_durable, timed_out=timed_out
         )
 
     def _suspend(self, error: Unavailable) -> None:
@@ -177,14 +177,14 @@ class PostgresStore(SharedStore):
         if unresponsive:
             self._reading.reset()
             self._flushing.reset()
-        self._news.set()  # the follower probes the database
+        self._commit_signal.set()  # the follower probes the database
 
-    def _note_durable(self, number: int) -> None:
+    def _mark_durable(self, number: int) -> None:
         self._durable = max(self._durable, number)
 
     @contextmanager
     def read(self) -> Iterator[Tx]:
-        """A commit is visible a moment before it is durable. The snapshot waits for that. Raises Failed."""
+        """Open a snapshot, and wait until all commits visible in it are durable. Raises Failed."""
         try:
             with self._snapshot() as connection:
                 yield Tx(connection, self._environment.now(), writable=False, watches=self.watches)
@@ -196,7 +196,7 @@ class PostgresStore(SharedStore):
 
     @contextmanager
     def _snapshot(self) -> Iterator[PostgresConnection]:
-        """A read inside another shares its snapshot, unless that is outdated and the pool has a connection to spare."""
+        """Reuse the enclosing snapshot for a nested read, unless it is stale and the pool has a spare connection."""
         outer, outer_head = self._open.connection, self._open.head
         if outer is not None and (outer_head >= self.writer.published.number or self._reading.exhausted):
             yield outer
@@ -220,7 +220,7 @@ class PostgresStore(SharedStore):
                 connection.flush()
             if number > self._durable:
                 connection.close()
-                raise Unavailable("it has failed over during a read")
+                raise Unavailable("it failed over during a read")
 
     def _disconnect(self) -> None:
         self._writing.close()
@@ -230,7 +230,7 @@ class PostgresStore(SharedStore):
 
 @contextmanager
 def refusing(url: str) -> Iterator[None]:
-    """Turn the errors of the database into Refused."""
+    """Convert database errors to Refused."""
     try:
         yield
     except ERRORS as error:

@@ -1,4 +1,4 @@
-"""The URL of a database on PostgreSQL, as connection parameters and as text for people."""
+"""Parses a PostgreSQL URL into connection parameters, and formats it for display."""
 
 from __future__ import annotations
 
@@ -20,30 +20,30 @@ DEFAULTS = {
     "tcp_user_timeout": "15000",
     "target_session_attrs": "read-write",
 }
-"""Unless the URL says otherwise: a database that does not answer is noticed within seconds."""
+"""Defaults that detect an unresponsive database within seconds. The URL can override them."""
 
 
 def parameters_of(url: str) -> dict[str, Any]:
-    """Raises Refused, without the URL: it may have a password."""
+    """Parse the URL. Raises Refused with a message that omits the URL, since it may contain a password."""
     user, _, _ = url.partition("://")[2].partition("?")[0].rpartition("@")
-    if not set(user) & {"@", "/"}:  # else a part of the password would be taken for the host, and printed
+    if not set(user) & {"@", "/"}:  # otherwise part of the password would be parsed as the host and printed
         with suppress(psycopg.ProgrammingError):
             return {**DEFAULTS, **conninfo_to_dict(url)}
     raise Refused(
-        "the URL of the store cannot be read: expected postgresql://USER@HOST:PORT/DATABASE; "
-        "in a password write @ as %40, / as %2F and % as %25, or put it in ~/.pgpass"
+        "invalid store URL: expected postgresql://USER@HOST:PORT/DATABASE; "
+        "in a password, encode @ as %40, / as %2F and % as %25, or put it in ~/.pgpass"
     )
 
 
 def describe(url: str) -> str:
-    """The URL without user, password and options."""
-    given = parameters_of(url)
-    hosts, name = hosts_of(given), given.get("dbname", "")
+    """Return the URL without its user, password and options."""
+    parameters = parameters_of(url)
+    hosts, name = hosts_of(parameters), parameters.get("dbname", "")
     return f"postgresql:///{name}?host={hosts}" if hosts.startswith("/") else f"postgresql://{hosts}/{name}"
 
 
 def hosts_of(parameters: Mapping[str, Any]) -> str:
-    """`HOST:PORT,HOST:PORT`. A single port applies to every host."""
+    """Format the hosts as `HOST:PORT,HOST:PORT`. A single port applies to every host."""
     hosts, ports = (str(parameters.get(part) or "").split(",") for part in ("host", "port"))
     pairs = zip(hosts, ports * len(hosts), strict=False)
     return ",".join(f"{host}:{port}" if port else host for host, port in pairs)
