@@ -195,6 +195,6 @@ def everything(tx: Tx) -> Any:
 
 
 def rows_of(tx: Tx, uids: Sequence[str]) -> Iterator[Any]:
-    """The rows of those resources that still exist, in any order and not verified."""
+    """Yield the rows of the given resources that still exist, in no particular order and without verifying them."""
     for start in range(0, len(uids), MOST_NAMED):
         yield from tx.execute(select(table).where(table.c.uid.in_(uids[start : start + MOST_NAMED])))

@@ -1,6 +1,6 @@
-"""Reports of agents: node facts, instances and log tails.
+"""Data reported by agents: node facts, instances and log tails.
 
-Only the agent API writes them, never a reconcile.
+Only the agent API writes this data. Reconciles never do.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import NodeReported
 
 KEEP_TAILS = 2
-"""Log tails kept for each job: of the current and the previous attempt."""
+"""Log tails retained per job: those of the current and the previous attempt."""
 KEEP_ENDED = 5
-"""Finished instances kept for each job."""
+"""Finished instances retained per job."""
 CACHED_INVENTORIES = 1024
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
-"""Keys of the promised intervals, which are stored with the inventory in one column."""
+"""JSON keys for the timeouts agreed with the agent, which are stored in the inventory column."""
 OPTIONAL_FACTS = ("epoch", "mismatch")
-"""Stored there too, if they are set."""
+"""Facts that are also stored in the inventory column, if they are set."""
 
 _put_facts = insert(node_facts)
 _upsert_facts = prepared(
@@ -43,14 +43,14 @@ _upsert_facts = prepared(
         },
     )
 )
-_promised = cast(func.json_extract(node_facts.c.inventory, f"$.{SILENT_SECONDS}"), Double)
-_begins = func.max(node_facts.c.last_heartbeat, bindparam("started")) + _promised
+_silent_timeout = cast(func.json_extract(node_facts.c.inventory, f"$.{SILENT_SECONDS}"), Double)
+_silent_at = func.max(node_facts.c.last_heartbeat, bindparam("started")) + _silent_timeout
 _fell_silent = prepared(
     select(node_facts.c.node)
     .where(
-        _promised > 0,
-        _begins > bindparam("after"),
-        _begins <= bindparam("until"),
+        _silent_timeout > 0,
+        _silent_at > bindparam("after"),
+        _silent_at <= bindparam("until"),
     )
     .order_by(node_facts.c.node)
 )
@@ -58,7 +58,7 @@ _update_facts = prepared(update(node_facts).where(node_facts.c.node == bindparam
 _ordered = select(instances).order_by(instances.c.uid, instances.c.attempt, instances.c.id)
 _instances = prepared(_ordered)
 _instances_on = prepared(_ordered.where(instances.c.node == bindparam("n")))
-_ended_at_once = prepared(
+_early_exits = prepared(
     _ordered.where(
         instances.c.node == bindparam("n"),
         instances.c.state == "exited",
@@ -110,7 +110,7 @@ def all_facts(tx: Tx) -> tuple[NodeFacts, ...]:
 def put_facts(tx: Tx, facts: NodeFacts) -> None:
     inventory = {
         **vars(facts.inventory),
-        **{name: [vars(one) for one in getattr(facts.inventory, name)] for name in ("devices", "drivers", "nics")},
+        **{name: [vars(item) for item in getattr(facts.inventory, name)] for name in ("devices", "drivers", "nics")},
         LOST_SECONDS: facts.lost_seconds,
         SILENT_SECONDS: facts.silent_seconds,
         **{name: value for name in OPTIONAL_FACTS if (value := getattr(facts, name))},
@@ -130,18 +130,18 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
 
 
 def newly_silent(tx: Tx, *, after: float, until: float, started: float) -> tuple[str, ...]:
-    """Nodes that became silent between `after` and `until`, by their own limits.
+    """Return the nodes that exceeded their own heartbeat timeout between `after` and `until`.
 
-    Silence is counted from `started` at the earliest.
+    The timeout starts no earlier than `started`.
     """
     rows = tx.execute(_fell_silent, {"after": after, "until": until, "started": started})
     return tuple(row.node for row in rows)
 
 
-def heartbeat(tx: Tx, *beating: str) -> None:
-    """Record a heartbeat of each node at the time of the server. Changes no revision and wakes no key."""
-    if beating:
-        tx.write(_update_facts, [{"b_node": node, "last_heartbeat": tx.now, "connected": 1} for node in beating])
+def heartbeat(tx: Tx, *names: str) -> None:
+    """Record a heartbeat for each node at the server's current time. Adds no revision and enqueues nothing."""
+    if names:
+        tx.write(_update_facts, [{"b_node": node, "last_heartbeat": tx.now, "connected": 1} for node in names])
 
 
 def set_connected(tx: Tx, node: str, connected: bool) -> None:
@@ -149,7 +149,7 @@ def set_connected(tx: Tx, node: str, connected: bool) -> None:
 
 
 def restart_clocks(tx: Tx) -> None:
-    """Count all heartbeats from now: the server has just started, and could not receive any before."""
+    """Restart all heartbeat timeouts at server startup, since no heartbeats could be received while it was down."""
     tx.write(update(node_facts).values(last_heartbeat=tx.now, connected=0))
 
 
@@ -165,18 +165,18 @@ def drop_facts(tx: Tx, node: str) -> None:
 
 
 def list_instances(tx: Tx, *, uid: str | None = None, node: str | None = None) -> tuple[Instance, ...]:
-    """Instances of a job, of a node or of all, by uid and id."""
+    """Return instances, optionally filtered by job UID or node, ordered by job UID, attempt and ID."""
     if uid is not None:
-        found = INSTANCES.list(tx, uid)
+        matches = INSTANCES.list(tx, uid)
     else:
         rows = tx.execute(_instances) if node is None else tx.execute(_instances_on, {"n": node})
-        found = tuple(map(_read_instance, rows))
-    return found if node is None else tuple(i for i in found if i.node == node)
+        matches = tuple(map(_read_instance, rows))
+    return matches if node is None else tuple(i for i in matches if i.node == node)
 
 
 def ended_at_once(tx: Tx, node: str, since: float, within: float) -> tuple[Instance, ...]:
-    """Instances on a node that exited by themselves since `since`, within `within` seconds, and were never ready."""
-    rows = tx.execute(_ended_at_once, {"n": node, "within": within, "since": since})
+    """Return a node's instances that exited on their own after `since`, ran under `within` s, and were never ready."""
+    rows = tx.execute(_early_exits, {"n": node, "within": within, "since": since})
     return tuple(map(_read_instance, rows))
 
 
@@ -194,7 +194,7 @@ def drop_instances(tx: Tx, uid: str) -> None:
 
 
 def put_log_tail(tx: Tx, tail: LogTail) -> None:
-    """Store the log tail of an instance, and keep the two newest of its job."""
+    """Store an instance's log tail, retaining only the job's two newest tails."""
     tx.write(
         _upsert_tail,
         {
@@ -211,7 +211,7 @@ def put_log_tail(tx: Tx, tail: LogTail) -> None:
 
 
 def list_log_tails(tx: Tx, uid: str) -> tuple[LogTail, ...]:
-    """The log tails of a job, newest first."""
+    """Return a job's log tails, newest first."""
     rows = tx.execute(_tails, {"u": uid})
     return tuple(
         LogTail(row.uid, row.instance, row.attempt, bytes(row.text), bool(row.truncated), row.at) for row in rows
@@ -232,15 +232,15 @@ def _read_facts(row: Row[Any]) -> NodeFacts:
 
 @lru_cache(CACHED_INVENTORIES)
 def _parse_inventory(text: str) -> tuple[Inventory, Mapping[str, Any]]:
-    """The inventory, and the facts that are stored with it. Readers share both."""
-    known = json.loads(text)
-    extra = {"lost_seconds": known.pop(LOST_SECONDS, 0.0), "silent_seconds": known.pop(SILENT_SECONDS, 0.0)}
-    extra |= {name: known.pop(name) for name in OPTIONAL_FACTS if name in known}
-    lists = {name: tuple(known[name]) for name in ("capabilities", "images")}
-    nics = tuple(Nic(**nic | {"addresses": tuple(nic["addresses"])}) for nic in known.get("nics", ()))
-    drivers = tuple(Driver(**driver | {"kinds": tuple(driver["kinds"])}) for driver in known.get("drivers", ()))
-    devices = tuple(Device(**device) for device in known.get("devices", ()))
-    return Inventory(**{**known, **lists, "nics": nics, "drivers": drivers, "devices": devices}), extra
+    """Parse the inventory and the facts stored with it. The results are cached and shared between readers."""
+    fields = json.loads(text)
+    extra = {"lost_seconds": fields.pop(LOST_SECONDS, 0.0), "silent_seconds": fields.pop(SILENT_SECONDS, 0.0)}
+    extra |= {name: fields.pop(name) for name in OPTIONAL_FACTS if name in fields}
+    lists = {name: tuple(fields[name]) for name in ("capabilities", "images")}
+    nics = tuple(Nic(**nic | {"addresses": tuple(nic["addresses"])}) for nic in fields.get("nics", ()))
+    drivers = tuple(Driver(**driver | {"kinds": tuple(driver["kinds"])}) for driver in fields.get("drivers", ()))
+    devices = tuple(Device(**device) for device in fields.get("devices", ()))
+    return Inventory(**{**fields, **lists, "nics": nics, "drivers": drivers, "devices": devices}), extra
 
 
 def _read_instance(row: Row[Any]) -> Instance:

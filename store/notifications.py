@@ -1,7 +1,7 @@
-"""Notes: sent to the listeners after a write is committed, on every server of the store.
+"""Notifications, which are delivered to listeners on every server after a write is committed.
 
-They travel between servers as JSON, so their fields are plain data. Nobody changes a note, but they are not frozen:
-that would make each three times as slow to build, and a job has dozens.
+They are sent between servers as JSON, with their class and field names, so their fields are plain data. Treat them as
+immutable. They are not frozen because that would make them three times slower to construct, and a job produces dozens.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class ResourceWritten:
 
 @dataclass(slots=True)
 class ResourceDeleted:
-    """A resource was removed; the removal has a revision of its own."""
+    """A resource was removed. The removal has its own revision."""
 
     resource: Resource[Any, Any]
     revision: int = 0
@@ -34,7 +34,7 @@ class ResourceDeleted:
 
 @dataclass(slots=True)
 class RevisionAdded:
-    """A revision was appended to the log of changes."""
+    """A revision was appended to the change log."""
 
     revision: int
 
@@ -43,26 +43,26 @@ class RevisionAdded:
 class Reserved:
     allocation: Allocation
     number: int = 0
-    """Id of the entry in the placement log."""
+    """The ID of the placement log entry."""
 
 
 @dataclass(slots=True)
 class Released:
     allocation: Allocation
     number: int = 0
-    """Id of the entry in the placement log."""
+    """The ID of the placement log entry."""
 
 
 @dataclass(slots=True)
 class NodeReported:
-    """Facts of a node that placement reads have changed: inventory, boot or connection."""
+    """A node's inventory, boot ID or connection state has changed, which affects placement."""
 
     facts: NodeFacts
 
 
 @dataclass(slots=True)
 class BlocksChanged:
-    """The NoSchedule reasons of a node, in their fixed order."""
+    """A node's NoSchedule reasons have changed. `reasons` is in `BLOCK_ORDER`."""
 
     node: str
     reasons: tuple[str, ...]
@@ -70,7 +70,7 @@ class BlocksChanged:
 
 @dataclass(slots=True)
 class KeyDue:
-    """A key is due at `at` (unix seconds)."""
+    """A key becomes ready at `at` (Unix seconds)."""
 
     ref: Ref
     at: float
@@ -78,7 +78,7 @@ class KeyDue:
 
 @dataclass(slots=True)
 class EffectDue:
-    """An effect of a provider is due at `at` (unix seconds)."""
+    """One of a provider's effects is due at `at` (Unix seconds)."""
 
     provider: str
     at: float
@@ -86,7 +86,7 @@ class EffectDue:
 
 @dataclass(slots=True)
 class EventRecorded:
-    """An event was added, or its count was raised."""
+    """An event was added, or its count was incremented."""
 
     ref: Ref
     type: str
@@ -94,7 +94,7 @@ class EventRecorded:
 
 @dataclass(slots=True)
 class RoomSet:
-    """The amounts of a node: resource to (total, claimable)."""
+    """A node's capacity has changed. `room` maps each resource to (total, allocatable)."""
 
     node: str
     room: dict[str, tuple[int, int]]
@@ -102,12 +102,12 @@ class RoomSet:
 
 @dataclass(slots=True)
 class DevicesSet:
-    """The devices of a node, in the order in which the node lists them."""
+    """A node's devices have changed. `devices` is in the order in which the node reports them."""
 
     node: str
     devices: tuple[Device, ...]
     number: int = 0
-    """Id of the entry in the placement log."""
+    """The ID of the placement log entry."""
 
 
 @dataclass(slots=True)
@@ -119,7 +119,7 @@ class CatalogChanged:
 
 @dataclass(slots=True)
 class JobOutranked:
-    """A pending job has found a node, and left it to the jobs ahead of it."""
+    """A pending job fit on a node, but yielded it to the jobs ahead of it in the backlog."""
 
     pool: str
     uid: str
@@ -127,7 +127,7 @@ class JobOutranked:
 
 @dataclass(slots=True)
 class EffectFinished:
-    """An attempt of an effect was answered; `code` is empty if the answer has none."""
+    """An attempt to apply an effect has finished. `code` is empty if the result has no error code."""
 
     kind: str
     state: str
@@ -136,21 +136,21 @@ class EffectFinished:
 
 @dataclass(slots=True)
 class RunDue:
-    """A workflow run has to be started or continued."""
+    """A workflow run needs to be started or resumed."""
 
     run_id: str
 
 
 @dataclass(slots=True)
 class RunCancelled:
-    """A workflow run was cancelled: its process has to stop."""
+    """A workflow run was cancelled, so its process must stop."""
 
     run_id: str
 
 
 @dataclass(slots=True)
 class StreamOwned:
-    """The stream of a node belongs to this server of a shared store, or to none."""
+    """A node's stream is now owned by `server`, or by no server if that is None."""
 
     node: str
     server: str | None
@@ -158,6 +158,6 @@ class StreamOwned:
 
 @dataclass(slots=True)
 class EffectsResumed:
-    """This server has removed the hold on effects."""
+    """A server has lifted the hold on effects."""
 
     server: str

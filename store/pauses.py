@@ -1,4 +1,4 @@
-"""Paused resources, and the hold that keeps the whole server from starting effects."""
+"""Paused resources, and the server-wide hold that prevents effects from starting."""
 
 from __future__ import annotations
 
@@ -44,20 +44,20 @@ RESTORED = "restored"
 
 
 def find_pause(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, str] | None:
-    """The paused resource and the reason, if the resource, its owner or its group is paused."""
+    """If the resource, its owner or its group is paused, return the paused resource and the reason."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
     groups = (Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str))
     keys: list[Ref | str] = [*groups] if resource.owner is None else [resource.owner, *groups]
     for key in keys:
-        found = _annotations_of(tx, key)
-        if found is not None and PAUSED in found[1]:
-            return found[0], str(found[1][PAUSED])
+        annotated = _annotations_of(tx, key)
+        if annotated is not None and PAUSED in annotated[1]:
+            return annotated[0], str(annotated[1][PAUSED])
     return None
 
 
 def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | None:
-    """Of a group or a uid, without reading the rest of the row, which may be damaged."""
+    """Read a resource's annotations by group ref or UID, ignoring the rest of the row, which may be corrupt."""
     if (cached := RESOURCES.peek(tx, key)) is not None:
         return cached.ref, cached.annotations
     rows = (
@@ -72,7 +72,7 @@ def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | N
 
 
 def paused_with(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
-    """The resources that are paused together with this one."""
+    """Return the resources that are paused along with this one."""
     if (group := GROUPS.get(resource.ref.kind)) is not None:
         rows = tx.execute(_specs.where(table.c.kind.in_(group.member_kinds))).all()
         return tuple(
@@ -85,7 +85,7 @@ def paused_with(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
 
 @dataclass(frozen=True)
 class EffectsHold:
-    """Who holds all effects, why, and since when in unix seconds."""
+    """A hold on all effects: why it was placed, by whom, and when (in Unix seconds)."""
 
     reason: str
     by: str
@@ -93,19 +93,19 @@ class EffectsHold:
 
 
 def find_hold(tx: Tx) -> EffectsHold | None:
-    found = meta.find(tx, HOLD)
-    return None if found is None else EffectsHold(str(found["reason"]), str(found["by"]), float(found["since"]))
+    hold = meta.find(tx, HOLD)
+    return None if hold is None else EffectsHold(str(hold["reason"]), str(hold["by"]), float(hold["since"]))
 
 
 def find_restore_time(tx: Tx) -> float | None:
-    """None unless effects are still on hold because of a restore."""
+    """Return the time of the restore if effects are still on hold because of it, otherwise None."""
     hold = find_hold(tx)
     restored = None if hold is None else meta.find(tx, RESTORED)
     return hold.since if hold is not None and restored is not None and hold.since == restored["at"] else None
 
 
 def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:
-    """Stop the server from starting effects. A second hold changes the reason and keeps the time."""
+    """Stop the server from starting effects. Repeating the call updates the reason, but keeps the start time."""
     earlier = find_hold(tx)
     hold = EffectsHold(reason, by, tx.now if earlier is None else earlier.since)
     meta.put(tx, HOLD, {"reason": hold.reason, "by": hold.by, "since": hold.since})
@@ -113,7 +113,7 @@ def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:
 
 
 def resume_effects(tx: Tx) -> bool:
-    """Remove the hold, and wake everything that waited for it. Returns whether there was a hold."""
+    """Lift the hold, and notify the effects and runs that were waiting. Returns True if there was a hold."""
     if not meta.remove(tx, HOLD):
         return False
     for provider in tx.execute(select(effects.c.provider).where(OPEN).distinct()).scalars().all():

@@ -3,7 +3,7 @@
 # The protocol is the same for every kind:
 #
 # 1. `enqueue` creates the key's row, or moves its ready time forward. Either way it increments the row's `wakes`.
-# 2. `claim` hands out ready keys. A claim remembers `wakes`. It is held by a lease, or else by the open transaction.
+# 2. `claim` hands out ready keys. A claim records `wakes`. It is held by a lease, or else by the open transaction.
 # 3. `settle`, `requeue`, `fail`, `rerun` or `release` ends the claim with a compare-and-swap. If `wakes` has changed,
 #    the reconcile may have missed something, so the key stays ready.
 #
@@ -33,11 +33,11 @@ from rmctl.store.resource_rows import RESOURCES
 LEASE_SECONDS = 120.0
 MIN_LEASE_SECONDS = 0.3
 FAILING_SECONDS = 1.0
-"""The minimum interval between reconciles of a failing key, however often it is enqueued."""
+"""The minimum interval between reconciles of a failing key, no matter how often it is enqueued."""
 RERUNS = 5
-"""This many consecutive conflicts are retried immediately; further ones count as errors."""
+"""The number of consecutive conflicts that are retried immediately. Further conflicts count as errors."""
 MAIN, DEFINED, BULK = 0, 1, 2
-"""The lanes: for built-in kinds, for custom kinds, and for the keys of a large apply."""
+"""Queue lanes for built-in kinds, custom kinds, and the keys of a large apply."""
 BULK_AFTER = 32
 """An apply is large once its transaction has written more resources than this."""
 BULK_KINDS = frozenset(kind.name for kind in KINDS if kind.bulk_lane)
@@ -59,7 +59,7 @@ class Lease:
 
 
 class Claim(NamedTuple):
-    """The exclusive right to reconcile a key. The counters are those of its row when it was claimed."""
+    """The exclusive right to reconcile a key. The counters are a snapshot of its row at claim time."""
 
     ref: Ref
     lease_generation: int
@@ -99,7 +99,7 @@ _requested_at = case(
     (table.c.errors == _zero, _new.available_at),
     else_=func.max(_new.available_at, func.coalesce(table.c.last_run_at, _zero) + _failing),
 )
-_enqueue = prepared(  # with literals instead of parameters in its conflict clause, one statement can take many rows
+_enqueue = prepared(  # the conflict clause uses literals, not parameters, so that rows can be batched
     _insert.on_conflict_do_update(
         index_elements=["kind", "project", "name"],
         set_={
@@ -119,7 +119,7 @@ _claimable = (
     .limit(bindparam("limit"))
 )
 _ready = prepared(_claimable.where(table.c.lane == bindparam("lane")).order_by(table.c.available_at, table.c.sequence))
-_urgent = prepared(  # few rows, found by the primary key however long the queue is
+_urgent = prepared(  # a few rows, found by primary key regardless of queue length
     _claimable.where(or_(*(table.c.kind == literal_column(f"'{kind}'") for kind in HEAD_STARTS))).order_by(
         table.c.available_at - case(HEAD_STARTS, value=table.c.kind, else_=0.0).cast(Double), table.c.sequence
     )
@@ -201,7 +201,7 @@ def lane_of(ref: Ref) -> int:
 def claim(
     tx: Tx, lane: int, limit: int, backoff: Backoff, *, lease: Lease | None = None, skip: Skip | None = None
 ) -> Iterator[Claim]:
-    """Claim up to `limit` ready keys: by ready time less head start, and then in the order of enqueueing.
+    """Claim up to `limit` ready keys, ordered by ready time minus head start, and then by enqueue order.
 
     Each key is claimed when the iterator reaches it, so its claim covers the enqueues of earlier reconciles in the
     batch. A claim without a lease writes nothing, and must be ended in this transaction. A key whose lease has expired
@@ -225,7 +225,7 @@ def claim(
 
 
 def _list_ready(tx: Tx, lane: int, limit: int, skip: Skip | None) -> list[Row[Any]]:
-    """Keys with a head start need a query of their own only if the batch is full without them."""
+    """List ready keys. Keys with a head start only need a separate query if the first batch is full."""
     values = {"now": tx.now, "limit": limit, "lane": lane}
     rows: list[Row[Any]] = tx.execute(_excluding(_ready, skip), values).all()
     if lane == MAIN and len(rows) == limit:
@@ -307,12 +307,12 @@ def rerun(tx: Tx, claim: Claim, delay: float) -> None:
 
 
 def release(tx: Tx, claim: Claim) -> None:
-    """Return a claim at shutdown: the key is ready now, and no error is counted."""
+    """Release a claim at shutdown. The key is ready immediately, and no error is counted."""
     _end_claim(tx, claim, at=tx.now, errors=claim.errors, conflicts=claim.conflicts)
 
 
 def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) -> None:
-    ran_at = claim.claimed_at if claim.token is None else None  # a lease has recorded it already
+    ran_at = claim.claimed_at if claim.token is None else None  # already recorded when a lease is granted
     values = {"at": at, "s": next(tx.buffer.sequence), "e": errors, "c": conflicts, "ran": ran_at}
     values |= _claim_values(tx, claim) | {"to": lane_of(claim.ref)}
     if not tx.defer(_release, values, certain=_tracked_wakes(tx, claim) is not None):
@@ -322,12 +322,12 @@ def _end_claim(tx: Tx, claim: Claim, *, at: float, errors: int, conflicts: int) 
 
 
 def _tracked_wakes(tx: Tx, claim: Claim) -> int | None:
-    """None if only the database can tell whether the claim is still valid."""
+    """Return the key's tracked `wakes`, or None if the claim must be checked against the database."""
     return tx.buffer.numbers.get(claim.ref) if claim.token is None else None
 
 
 def expire_all(tx: Tx) -> None:
-    """Expire the leases of an earlier server. No other server may be running."""
+    """Expire all leases left by a previous server process. No other server may be running."""
     tx.write(_expire.values(expires_at=tx.now))
 
 
@@ -342,7 +342,7 @@ def remove(tx: Tx, ref: Ref) -> None:
 
 
 def next_due(tx: Tx, lane: int = MAIN, skip: Skip | None = None) -> float | None:
-    """When the lane's next unclaimed key is ready, in unix seconds. Ignores leases that are going to expire."""
+    """Return when the lane's next unclaimed key is ready, in Unix seconds. Ignores upcoming lease expiries."""
     at: float | None = tx.execute(_excluding(_next_due, skip), {"lane": lane}).scalar_one_or_none()
     return at
 
@@ -353,7 +353,7 @@ def is_due_by(tx: Tx, ref: Ref, at: float) -> bool:
 
 
 def count_bulk_with(tx: Tx, ref: Ref) -> int:
-    """The length of the bulk lane if this key is in it, and otherwise 0."""
+    """Return the length of the bulk lane if this key is in it, otherwise 0."""
     row = tx.execute(_row, _key_values(ref)).first()
     if row is None or row.lane != BULK:
         return 0
@@ -361,15 +361,15 @@ def count_bulk_with(tx: Tx, ref: Ref) -> int:
 
 
 def any_in_bulk(tx: Tx, project: str | None) -> bool:
-    """Whether the bulk lane has a key of this project, or of any project."""
-    if next_due(tx, BULK) is None:  # the usual case, and a prepared statement
+    """Return True if the bulk lane has a key in this project, or in any project if `project` is None."""
+    if next_due(tx, BULK) is None:  # fast path for the common case
         return False
     within = () if project is None else (table.c.project == project,)
     return tx.execute(select(table.c.name).where(table.c.lane == BULK, *within).limit(1)).first() is not None
 
 
 def list_all(tx: Tx) -> tuple[Row[Any], ...]:
-    """The public columns of all rows, by ready time."""
+    """Return the public columns of all rows, ordered by ready time."""
     return tuple(tx.execute(_all))
 
 
@@ -378,7 +378,7 @@ def depth(tx: Tx) -> int:
 
 
 def oldest_due(tx: Tx) -> float | None:
-    """Since when the oldest ready key has been waiting, claimed or not, in unix seconds."""
+    """Return when the oldest ready key became ready, in Unix seconds. Claimed keys are included."""
     oldest = select(func.min(table.c.available_at)).where(table.c.available_at <= tx.now)
     at: float | None = tx.execute(oldest).scalar_one_or_none()
     return at

@@ -1,4 +1,4 @@
-"""Finds the resources whose specs refer to a given resource, as `Kind.references` declares.
+"""Finds the resources whose specs refer to a given resource, as declared by `Kind.references`.
 
 One request may write thousands of referenced resources, so each project is scanned only once per write function.
 """
@@ -35,7 +35,7 @@ class _Index:
 
 
 def find(tx: Tx, target: Ref) -> list[Ref]:
-    """Sorted. May include resources that the caller has since removed, or changed to refer to something else."""
+    """Return the referrers, sorted. May include resources that the caller has since removed or pointed elsewhere."""
     index = _index(tx)
     if target.project not in index.scanned_projects:
         index.scanned_projects.add(target.project)
@@ -45,7 +45,7 @@ def find(tx: Tx, target: Ref) -> list[Ref]:
 
 
 def record(tx: Tx, ref: Ref, spec: Document) -> None:
-    """Call it after every change of a spec."""
+    """Index a resource's references. Call this after every spec change."""
     if ref.kind in REFERENCES:
         for target in REFERENCES[ref.kind](ref, spec):
             _index(tx).referrers[target].add(ref)

@@ -1,6 +1,6 @@
-"""Stores the rows that a rehearsal has prepared for a resource, if nobody has touched the resource since.
+"""Replays the rows that a rehearsal prepared for a resource, provided that the resource has not changed since.
 
-The rows keep the timestamps of the rehearsal. Only their revisions and event ids are assigned in the writer.
+The rows keep the rehearsal's timestamps. Only their revisions and event IDs are assigned in the writer.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ REVISION_COLUMNS = {
 }
 """The tables whose rows can be replayed. Each change to them adds a revision for its resource, except in `applied`."""
 MAX_OUTDATED = 500
-"""If more resources than this were touched since the rehearsal, they are rehearsed again, not written in the writer."""
+"""If more resources than this have changed since the rehearsal, it is repeated instead of holding up the writer."""
 MAX_REHEARSALS = 5
 NOTES = (EventRecorded, KeyDue, ResourceWritten, RevisionAdded)
 
@@ -62,7 +62,7 @@ class Replay(Generic[T]):
     """The writes of one request, at most one per resource. They are recorded on a draft, and replayed in the writer."""
 
     def __init__(self, with_resource: Callable[[T, AnyResource], T]) -> None:
-        """`with_resource` puts the stored resource into the result of a write, in place of the drafted one."""
+        """`with_resource` replaces the drafted resource in a write's result with the stored one."""
         self._with_resource = with_resource
         self._recordings: dict[Ref, _Recording[T]] = {}
         self._snapshot = 0
@@ -70,11 +70,13 @@ class Replay(Generic[T]):
         self._touched: set[Ref | str] | None = None
 
     def begin(self, tx: Tx, refs: Sequence[Ref]) -> None:
-        """Call it before the first write of each attempt. Raises RehearsalOutdated."""
+        """Call this before the first write of each attempt. Raises RehearsalOutdated."""
         is_usable = bool(self._recordings) and tx.buffer.deferring
         self._touched = changes.touched_since(tx, self._snapshot) if is_usable else None
         if isinstance(tx, Draft):
-            self._recordings = {ref: kept for ref, kept in self._recordings.items() if not self._is_touched(ref, kept)}
+            self._recordings = {
+                ref: recording for ref, recording in self._recordings.items() if not self._is_touched(ref, recording)
+            }
             self._snapshot = changes.head(tx)
             self._rehearsals += 1
             _expect_reads(tx, [ref for ref in refs if ref not in self._recordings])
@@ -84,7 +86,7 @@ class Replay(Generic[T]):
                 raise RehearsalOutdated
 
     def run(self, tx: Tx, ref: Ref, write: Callable[[], T], is_current: Callable[[], bool]) -> T:
-        """Call `write`, or replay it. `is_current` checks whatever it has read about other resources."""
+        """Call `write`, or replay its recording. `is_current` revalidates what it read about other resources."""
         recording = self._recordings.get(ref)
         if isinstance(tx, Draft):
             if recording is None:
@@ -107,7 +109,7 @@ class Replay(Generic[T]):
         live = resources.find(draft, ref)
         with draft.journaling() as journal:
             result = write()
-        written = [note for note in journal.notes if isinstance(note, ResourceWritten)]
+        written = [notification for notification in journal.notes if isinstance(notification, ResourceWritten)]
         if len(written) <= 1 and _is_replayable(journal):
             self._recordings[ref] = _Recording(
                 result,
@@ -119,7 +121,7 @@ class Replay(Generic[T]):
                     if row[0].table != tables.queue.name
                 ],
                 written[0] if written else None,
-                [note for note in journal.notes if isinstance(note, EventRecorded)],
+                [notification for notification in journal.notes if isinstance(notification, EventRecorded)],
                 range(revision + 1, changes.REVISIONS.last(draft) + 1),
                 range(event_id + 1, events.IDS.last(draft) + 1),
             )
@@ -130,7 +132,7 @@ class Replay(Generic[T]):
 
 
 def _expect_reads(draft: Draft, refs: Sequence[Ref]) -> None:
-    """Batch the reads of the rehearsal: after each statement, it has to win the GIL back from a busy writer."""
+    """Batch the rehearsal's reads, because each statement has to reacquire the GIL from a busy writer."""
     for ref in refs:
         RESOURCES.expect_find(draft.read_set, ref)
     for ref in refs:
@@ -144,16 +146,16 @@ def _has_same_owners(tx: Tx, recording: _Recording[T]) -> bool:
 
 
 def _is_replayable(journal: Journal) -> bool:
-    """The queue is an exception: `resources.adopt` wakes the keys again, since they depend on the current state."""
+    """Queue rows are allowed but not replayed. They depend on current state, so `resources.adopt` enqueues again."""
     return (
         journal.is_complete
         and all(row[0].table in REVISION_COLUMNS or row[0].table == tables.queue.name for row in journal.rows)
-        and all(isinstance(note, NOTES) for note in journal.notes)
+        and all(isinstance(notification, NOTES) for notification in journal.notes)
     )
 
 
 def _replay(tx: Tx, recording: _Recording[T]) -> AnyResource | None:
-    """Returns the resource, if it has changed."""
+    """Write the recorded rows with new revisions and event IDs. Returns the resource if it changed."""
     revisions, event_ids = recording.revisions, recording.event_ids
     shift = changes.REVISIONS.take(tx, len(revisions)) - revisions.start
     id_shift = events.IDS.take(tx, len(event_ids)) - event_ids.start

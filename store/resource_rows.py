@@ -1,4 +1,4 @@
-"""Resources as rows, and the repair of corrupt rows."""
+"""Converts resources to and from database rows, and repairs corrupt rows."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ AnyResource = Resource[Any, Any]
 T = TypeVar("T")
 CACHED_TEXTS = 4096
 LONGEST_CACHED = 8192
-"""Longer texts are not cached."""
+"""The maximum length of a JSON string whose parsed value is cached."""
 _family = prepared(
     select(resources).where(
         or_(
@@ -59,7 +59,7 @@ _last = prepared(
 
 
 class Texts(NamedTuple):
-    """Canonical JSON of a spec and of a status, with the values that it was made from."""
+    """The canonical JSON of a spec and a status, with the values that it was serialized from."""
 
     document: Document
     spec: str
@@ -68,20 +68,22 @@ class Texts(NamedTuple):
 
 
 def with_texts(resource: AnyResource) -> AnyResource:
-    """The resource with its texts. Texts of unchanged values are reused."""
+    """Return the resource with its serialized JSON attached, reusing the JSON of unchanged values."""
     texts = texts_of(resource, resource.status)
     return resource if texts is resource.texts else changed(resource, texts=texts)
 
 
 def texts_of(resource: AnyResource, status: Status) -> Texts:
-    """Those of the resource with this status."""
-    known: Texts | None = resource.texts
-    if known is None:
+    """Return the serialized JSON that the resource would have with this status."""
+    current: Texts | None = resource.texts
+    if current is None:
         return Texts(resource.document, canonical(resource.document), status, status_text(status))
-    if known.document is resource.document and known.status is status:
-        return known
-    spec = known.spec if known.document is resource.document else canonical(resource.document)
-    return Texts(resource.document, spec, status, known.status_text if known.status is status else status_text(status))
+    if current.document is resource.document and current.status is status:
+        return current
+    spec = current.spec if current.document is resource.document else canonical(resource.document)
+    return Texts(
+        resource.document, spec, status, current.status_text if current.status is status else status_text(status)
+    )
 
 
 def status_text(status: Status) -> str:
@@ -90,13 +92,13 @@ def status_text(status: Status) -> str:
 
 @cache
 def initial_status(model: type[Status]) -> tuple[Status, str]:
-    """The status of new resources, which they share, and its text."""
+    """Return the default status that new resources share, and its JSON."""
     status = model()
     return status, status_text(status)
 
 
 def row_of(resource: AnyResource) -> dict[str, Any]:
-    """The columns of a resource that has its texts. Raises TooLarge."""
+    """Return the column values of a resource returned by `with_texts`. Raises TooLarge."""
     texts: Texts = resource.texts
     row = {
         "generation": resource.generation,
@@ -113,7 +115,7 @@ def row_of(resource: AnyResource) -> dict[str, Any]:
 
 
 def change_of(tx: Tx, resource: AnyResource) -> str:
-    """The JSON of `to_wire` for a resource that has its texts, for the log of revisions."""
+    """Return the `to_wire` JSON of a resource returned by `with_texts`, for the change log."""
     texts: Texts = resource.texts
     return (
         f'{{"apiVersion":"{API_VERSION}","kind":"{resource.ref.kind}","metadata":{json_text(metadata_of(resource))},'
@@ -128,7 +130,7 @@ def _bounded(field: str, text: str) -> str:
 
 
 def checksum(row: Any) -> int:
-    """The checksum of a row, given as a mapping from column to value."""
+    """Return the checksum of a row, given as a mapping from column to value."""
     parts = (row["spec"], row["status"], row["labels"], row["annotations"], row["finalizers"])
     return crc32("\0".join((str(row["generation"]), *parts)).encode())
 
@@ -142,14 +144,14 @@ def verified(row: Any) -> Any:
 
 
 def corrupt_refs(rows: Iterable[Any]) -> list[str]:
-    """The resources whose rows do not match their checksum. A row is a mapping from column to value."""
+    """Return the names of the resources whose rows fail their checksum. Each row maps columns to values."""
     return [str(Ref(row["kind"], row["name"], row["project"])) for row in rows if checksum(row) != row["checksum"]]
 
 
 def resource_of(row: Any, earlier: AnyResource | None = None) -> AnyResource:
-    """Build the resource of a row. Raises Corrupt if the row does not match its checksum.
+    """Build a resource from a row. Raises Corrupt if the row does not match its checksum.
 
-    An `earlier` version of the resource provides the spec and the status, if their text is unchanged.
+    The spec and status of an `earlier` version are reused if their JSON is unchanged.
     """
     verified(row)
     kind = registry.stored_kind(row.kind)
@@ -183,14 +185,14 @@ RESOURCES = CachedResources(parse=resource_of, serialize=row_of)
 
 
 def cached(parse: Callable[[Any, str], T]) -> Callable[[Any, str], T]:
-    """Cache a parser of short texts. Its readers share the values, which are frozen or never changed."""
+    """Memoize a parser for short strings. The results are shared, so they must be treated as immutable."""
     fast = lru_cache(CACHED_TEXTS)(parse)
     return lambda model, text: fast(model, text) if len(text) <= LONGEST_CACHED else parse(model, text)
 
 
 @cached
 def parse_spec(model: Any, text: str) -> tuple[Document, Any]:
-    """The spec as it was submitted, and the same with defaults."""
+    """Return the spec as submitted, and the validated model with defaults applied."""
     document: Document = json.loads(text)
     return document, model.model_validate(document)
 
@@ -202,33 +204,33 @@ def parse_status(model: Any, text: str) -> Any:
 
 @cached
 def parse_plain(_model: Any, text: str) -> Any:
-    """Parse labels, annotations, finalizers or the request of an effect."""
+    """Parse labels, annotations, finalizers or an effect's request."""
     return json.loads(text)
 
 
 def list_pending(tx: Tx, kind: str) -> tuple[AnyResource, ...]:
-    """The resources of a kind in the phase `pending`, by project and name. Others are only verified: raises Corrupt."""
+    """Return a kind's pending resources, ordered by project and name. Raises Corrupt if any row of the kind is."""
     return tuple(resource_of(row) for row in tx.execute(_all_of_kind, {"k": kind}) if _is_pending(verified(row)))
 
 
 def _is_pending(row: Any) -> bool:
-    may_be = '"pending"' in row.status or '"phase"' not in row.status
-    return may_be and json.loads(row.status).get("phase") in (None, "pending")
+    may_be_pending = '"pending"' in row.status or '"phase"' not in row.status
+    return may_be_pending and json.loads(row.status).get("phase") in (None, "pending")
 
 
 def find_status(tx: Tx, kind: str, uid: str) -> Status | None:
-    """Without the spec, which takes most of the time to parse. Raises Corrupt."""
+    """Return only a resource's status, skipping the spec, which is much slower to parse. Raises Corrupt."""
     row = tx.execute(_by_uid, {"k": kind, "u": uid}).first()
     return None if row is None else registry.stored_kind(kind).status.model_validate_json(verified(row).status)
 
 
 def find_living(tx: Tx, uids: Sequence[str]) -> set[str]:
-    """Those of the resources that exist and are not being deleted. Raises Corrupt."""
-    found: set[str] = set()
+    """Return the subset of `uids` whose resources exist and are not being deleted. Raises Corrupt."""
+    live: set[str] = set()
     for first in range(0, len(uids), len(_UIDS)):
         values = dict(zip_longest(_UIDS, uids[first : first + len(_UIDS)], fillvalue=""))
-        found.update(row.uid for row in tx.execute(_by_uids, values) if verified(row).deletion_timestamp is None)
-    return found
+        live.update(row.uid for row in tx.execute(_by_uids, values) if verified(row).deletion_timestamp is None)
+    return live
 
 
 def find_uid(tx: Tx, ref: Ref) -> str | None:
@@ -237,9 +239,9 @@ def find_uid(tx: Tx, ref: Ref) -> str | None:
 
 
 def repair_rows(tx: Tx, ref: Ref) -> None:
-    """Make a corrupt row, and those of its children, readable again, so that the resource can be deleted.
+    """Make a corrupt resource and its children readable again, so that the resource can be deleted.
 
-    Unreadable fields are reset. Raises Corrupt if the spec is unreadable in the row and in the log of changes.
+    Unreadable fields are reset. Raises Corrupt if the spec is unreadable in both the row and the change log.
     """
     uid = find_uid(tx, ref)
     for row in tx.execute(_family, {"u": uid}).all() if uid else ():
@@ -272,13 +274,13 @@ def _valid(model: Any, text: str) -> str:
 
 
 def _spec_from_log(tx: Tx, uid: str, kind: str) -> str:
-    """The newest spec in the log of changes."""
+    """Return the resource's most recent spec from the change log."""
     text = tx.execute(_last, {"u": uid, "k": kind}).scalar_one_or_none()
     return canonical(document_in_log(tx, text or "{}").get("spec") or {})
 
 
-def _value_or(read: Callable[[], T], other: T) -> T:
+def _value_or(read: Callable[[], T], default: T) -> T:
     try:
         return read()
     except (ValueError, TypeError):
-        return other
+        return default

@@ -1,4 +1,4 @@
-"""The table of resources: reads, and compare-and-swap writes."""
+"""Reads and compare-and-swap writes for the `resources` table."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ _has_open_effects = prepared(
     select(exists().where(effects_table.c.uid == bindparam("u"), effects_table.c.completed_at.is_(None)))
 )
 KEY_PREFIX = "x-"
-"""Names of resources whose key is not a valid name begin like this."""
+"""The name prefix for resources whose key is not a valid name."""
 
 find = RESOURCES.find
 by_uid = RESOURCES.by_uid
@@ -69,38 +69,38 @@ stored_kinds = RESOURCES.kinds
 
 
 def get(tx: Tx, ref: Ref) -> AnyResource:
-    """Raises NotFound."""
-    found = find(tx, ref)
-    if found is None:
+    """Return a resource. Raises NotFound."""
+    resource = find(tx, ref)
+    if resource is None:
         kind = registry.BY_NAME.get(ref.kind)
         owner = None if kind is None or kind.owner_of is None else kind.owner_of(ref)
         raise NotFound(ref, owner if owner is not None and queue.count_bulk_with(tx, owner) else None)
-    return found
+    return resource
 
 
 def by_name(tx: Tx, kind: type[R], name: str, project: str = "") -> R | None:
-    """As `find`, for a built-in kind, with its type."""
+    """A typed variant of `find` for built-in kinds."""
     resource = find(tx, Ref(registry.BY_CLASS[kind].name, name, project))
     return resource if isinstance(resource, kind) else None
 
 
 def list_all(tx: Tx, kind: str, project: str | None = None) -> tuple[AnyResource, ...]:
-    """The resources of a kind by project and name, in one project or in all."""
+    """Return the resources of a kind in one project or all projects, ordered by project and name."""
     rows = tx.execute(_all_of_kind if project is None else _all_in_project, {"k": kind, "p": project})
     stored = RESOURCES.load_all(tx, rows)
     return with_drafted(tx, kind, stored, lambda resource: project in (None, resource.project))
 
 
 def list_pending(tx: Tx, kind: str, pool: str) -> tuple[AnyResource, ...]:
-    """The resources of a kind and pool in the phase `pending`, by project and name, without reading all others."""
+    """Return a pool's pending resources of a kind, ordered by project and name, without loading the others."""
     return RESOURCES.load_all(tx, tx.execute(_pending, {"k": kind, "pool": pool}))
 
 
 def labelled(tx: Tx, kind: str, key: str, value: str, project: str | None = None) -> tuple[AnyResource, ...]:
-    """Resources of a kind with this label, by name."""
-    found = RESOURCES.labelled(tx, kind, key, value)
-    found = with_drafted(tx, kind, found, lambda resource: resource.labels.get(key) == value)
-    return tuple(r for r in found if project is None or r.project == project)
+    """Return the resources of a kind that have this label, ordered by name."""
+    matches = RESOURCES.labelled(tx, kind, key, value)
+    matches = with_drafted(tx, kind, matches, lambda resource: resource.labels.get(key) == value)
+    return tuple(r for r in matches if project is None or r.project == project)
 
 
 def create(
@@ -117,10 +117,10 @@ def create(
     generation: int = 1,
     spec: Spec | None = None,
 ) -> AnyResource:
-    """Create a resource, and wake its key. Raises AlreadyExists.
+    """Create a resource and enqueue its key. Raises AlreadyExists.
 
-    `uid` is for a resource that is known elsewhere by the one that it had, `generation` for one that is restored.
-    `spec` is the document, if the caller has parsed it already.
+    Pass `uid` to reuse a previous UID that is still referenced elsewhere, and `generation` when restoring a resource.
+    Pass `spec` if the document has already been parsed.
     """
     if find(tx, ref) is not None:
         raise AlreadyExists(ref)
@@ -161,10 +161,10 @@ def replace(
     annotations: Mapping[str, str] | None = None,
     spec: Spec | None = None,
 ) -> AnyResource:
-    """Replace document, labels or annotations. If nothing differs, nothing is written.
+    """Replace a resource's document, labels or annotations. A no-op if nothing differs.
 
-    A changed document raises the generation. `spec` is the document, if the caller has parsed it already.
-    Raises Conflict, and BeingDeleted for a changed document.
+    Changing the document increments the generation. Pass `spec` if the document has already been parsed.
+    Raises Conflict, or BeingDeleted if the document of a resource that is being deleted would change.
     """
     text = None if document is None else canonical(document)
     differs = text is not None and text != canonical(resource.document)
@@ -191,7 +191,7 @@ def replace(
 
 
 def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
-    """Do the rest of `create` or `replace`, for a resource without an owner whose rows were replayed from a draft."""
+    """Finish a `create` or `replace` whose rows were replayed from a draft. The resource must have no owner."""
     RESOURCES.adopt(tx, stored, old)
     _run_watches(tx, stored, old)
     tx.notify(ResourceWritten(stored, old))
@@ -201,10 +201,10 @@ def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
 def replace_status(
     tx: Tx, resource: AnyResource, status: Status | Kept | None, *, finalizers: tuple[str, ...] | None = None
 ) -> AnyResource:
-    """Compare-and-swap of the status. An identical status is not written. Raises Conflict.
+    """Compare and swap the status. An identical status is not written. Raises Conflict.
 
-    Conditions are merged with the stored ones and get their transition times here. No finalizer is added to a resource
-    that is being deleted.
+    Conditions are merged with the stored ones, and their transition times are set here. Finalizers cannot be added to
+    a resource that is being deleted.
     """
     status = status_to_store(resource, status)
     stamped = status.model_copy(
@@ -215,12 +215,12 @@ def replace_status(
             ),
         }
     )
-    kept = resource.finalizers if finalizers is None else _allowed_finalizers(resource, finalizers)
+    new_finalizers = resource.finalizers if finalizers is None else _allowed_finalizers(resource, finalizers)
     texts = texts_of(resource, stamped)
-    if kept == resource.finalizers and texts.status_text == with_texts(resource).texts.status_text:
+    if new_finalizers == resource.finalizers and texts.status_text == with_texts(resource).texts.status_text:
         check(tx, resource)
         return resource
-    stored = _write(tx, resource, changed(resource, status=stamped, finalizers=kept, texts=texts))
+    stored = _write(tx, resource, changed(resource, status=stamped, finalizers=new_finalizers, texts=texts))
     generations.note_status(tx, resource, stored)
     tx.watches.written(tx, "status", stored, resource)
     if resource.owner is not None:
@@ -232,7 +232,7 @@ def replace_status(
 
 
 def status_to_store(resource: AnyResource, status: Status | Kept | None) -> Status:
-    """The status to store for the answer of a pass: None clears all fields but the conditions."""
+    """Return the status to store for a reconcile's result. None clears every field except the conditions."""
     match status:
         case Kept.STATUS:
             return resource.status  # type: ignore[no-any-return]
@@ -248,12 +248,12 @@ def _allowed_finalizers(resource: AnyResource, finalizers: tuple[str, ...]) -> t
 
 
 def check(tx: Tx, resource: AnyResource) -> None:
-    """Raises Conflict if the resource has changed since it was read."""
+    """Raise Conflict if the resource has changed since it was read."""
     if RESOURCES.peek(tx, resource.uid) is resource:
         return
-    found = tx.execute(_version, {"u": resource.uid}).scalar_one_or_none()
-    if found != resource.resource_version:
-        raise Conflict(resource.ref, resource.resource_version, found or 0)
+    version = tx.execute(_version, {"u": resource.uid}).scalar_one_or_none()
+    if version != resource.resource_version:
+        raise Conflict(resource.ref, resource.resource_version, version or 0)
 
 
 def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
@@ -269,7 +269,7 @@ def _write(tx: Tx, old: AnyResource, new: AnyResource) -> AnyResource:
 
 
 def _run_watches(tx: Tx, resource: AnyResource, before: AnyResource | None) -> None:
-    """For any write but that of a status."""
+    """Run the watches for a spec or metadata write. Status writes are handled by `replace_status`."""
     has_new_spec = before is None or resource.generation != before.generation
     if has_new_spec:
         referrers.record(tx, resource.ref, resource.document)
@@ -277,7 +277,7 @@ def _run_watches(tx: Tx, resource: AnyResource, before: AnyResource | None) -> N
 
 
 def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource) -> AnyResource:
-    """Append a revision, and return the resource as the next reader gets it: its status is that of the stored text."""
+    """Append a revision, and return the resource as a reader would see it, with its status parsed from the JSON."""
     document, spec, status, text = new.texts
     revision = changes.append(tx, type_, new.ref, new.uid, change_of(tx, new))
     status = parse_status(type(status), text)
@@ -285,11 +285,11 @@ def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource) -> AnyRe
 
 
 def wake(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
-    """Wake the key of a resource in some seconds, if it exists. Returns whether the resource is being deleted."""
-    known = RESOURCES.peek(tx, uid)
-    if known is not None:
-        queue.enqueue(tx, known.ref, tx.now + seconds)
-        return known.deleting
+    """Enqueue a resource by UID after a delay, if it exists. Returns True if the resource is being deleted."""
+    cached = RESOURCES.peek(tx, uid)
+    if cached is not None:
+        queue.enqueue(tx, cached.ref, tx.now + seconds)
+        return cached.deleting
     row = tx.execute(_ref_by_uid, {"u": uid}).first()
     if row is not None:
         queue.enqueue(tx, Ref(row.kind, row.name, row.project), tx.now + seconds)
@@ -297,7 +297,7 @@ def wake(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
 
 
 def request_deletion(tx: Tx, resource: AnyResource) -> AnyResource | None:
-    """Mark a resource for deletion and wake its key. Returns None if it could be removed at once."""
+    """Mark a resource for deletion and enqueue it. Returns None if it was removed immediately."""
     if resource.deletion_timestamp is not None:
         return resource
     stored = _mark_deleted(tx, resource)
@@ -309,12 +309,12 @@ def request_deletion(tx: Tx, resource: AnyResource) -> AnyResource | None:
 
 def _mark_deleted(tx: Tx, resource: AnyResource) -> AnyResource:
     events.add(tx, resource.ref, resource.uid, Event("DeletionRequested", "deletion requested"))
-    kept = (*resource.finalizers, *tx.watches.finalizers(tx, resource))
-    return _write(tx, resource, changed(resource, deletion_timestamp=tx.now, finalizers=kept))
+    finalizers = (*resource.finalizers, *tx.watches.finalizers(tx, resource))
+    return _write(tx, resource, changed(resource, deletion_timestamp=tx.now, finalizers=finalizers))
 
 
 def cancel_deletion(tx: Tx, resource: AnyResource, document: Document) -> AnyResource:
-    """Cancel the deletion of a resource, replace its document, and wake its key."""
+    """Cancel a resource's deletion, replace its document, and enqueue it."""
     queue.enqueue(tx, resource.ref)
     return replace(tx, _write(tx, resource, changed(resource, deletion_timestamp=None)), document=document)
 
@@ -322,7 +322,7 @@ def cancel_deletion(tx: Tx, resource: AnyResource, document: Document) -> AnyRes
 def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
     """Remove a resource that is being deleted, unless a finalizer, child, run or open effect remains.
 
-    Then do the same with its owner. Returns whether the resource was removed.
+    Then try to remove its owner in the same way. Returns True if the resource was removed.
     """
     if resource.deletion_timestamp is None or resource.finalizers:
         return False
@@ -348,13 +348,13 @@ def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
 
 
 def drop_finalizers(tx: Tx, resource: AnyResource) -> None:
-    """Delete a resource and drop its finalizers. It stays until its children, runs and open effects are done."""
+    """Delete a resource and drop its finalizers. It remains until its children, runs and open effects are done."""
     deleted = resource if resource.deleting else _mark_deleted(tx, resource)
     remove_if_free(tx, _write(tx, deleted, changed(deleted, finalizers=())))
 
 
 def keys_of(tx: Tx, refs: Iterable[Ref]) -> dict[Ref, str]:
-    """The keys of those resources that still exist and whose key differs from their name."""
+    """Return the keys of the given resources, omitting those that no longer exist or whose key equals their name."""
     candidates = {ref for ref in refs if ref.name.startswith(KEY_PREFIX) and ref.kind not in BUILT_IN}
-    found = {ref: find(tx, ref) for ref in candidates}
-    return {ref: resource.key for ref, resource in found.items() if resource is not None and resource.key != ref.name}
+    by_ref = {ref: find(tx, ref) for ref in candidates}
+    return {ref: resource.key for ref, resource in by_ref.items() if resource is not None and resource.key != ref.name}

@@ -1,4 +1,4 @@
-"""The store: one file, one writer, and a snapshot for every reader."""
+"""The store: one database file, a single writer, and a snapshot per reader."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from rmctl.store.notifications import RevisionAdded
 log = structlog.get_logger("rmctl.store")
 T = TypeVar("T")
 CACHE_KIB = 16 * 1024
-"""The pages that the writer keeps: uids are random, so each new row needs another page of their indexes."""
+"""The writer's page cache size. UIDs are random, so each new row touches a different index page."""
 
 
 class Store:
-    """The durable state of a server: resources, queue, effects and capacity in one SQLite file.
+    """A server's durable state (resources, queue, effects and capacity) in one SQLite file.
 
-    A process opens it once. Any thread may call `write` and `read`. A write is durable when the call returns, a read
-    sees one consistent snapshot, and the data folder is locked against a second server.
+    Open it once per process. Any thread may call `write` and `read`. A write is durable when the call returns,
+    and a read sees a consistent snapshot. The data directory is locked to keep out a second server.
     """
 
     server = ""
-    """The id of this server among those of a shared store."""
+    """This server's ID in a shared store. Empty in a single-server store."""
 
     def __init__(
         self,
@@ -61,23 +61,23 @@ class Store:
 
     def _open_writer(self) -> tuple[PinnedConnection, Writer]:
         connection = PinnedConnection(self.engine.connect())
-        connection.driver.execute("PRAGMA temp_store=MEMORY")  # else savepoints are written to a file
+        connection.driver.execute("PRAGMA temp_store=MEMORY")  # otherwise savepoints are written to a file
         connection.driver.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
         return connection, Writer(self._environment, self.watches, connection, self._listeners)
 
     @property
     def address(self) -> str:
-        """Where the state is, for people."""
+        """The database's location, for display."""
         return "memory" if self.folder is None else str(self.folder / DATABASE)
 
     @property
     def write_problem(self) -> str:
-        """Why this server cannot write to its shared database; empty if it can, or has a database of its own."""
+        """Why this server cannot write to its shared database. Empty if it can, or if the database is not shared."""
         return ""
 
     @property
     def writes_suspended(self) -> bool:
-        """The shared database has missed a deadline. A write that has not returned waits until it responds again."""
+        """True after the shared database has timed out. Writes that are in flight block until it responds again."""
         return False
 
     @classmethod
@@ -91,9 +91,9 @@ class Store:
         migrations: Path | None = None,
         migrated: Callable[[], None] | None = None,
     ) -> Store:
-        """Open the store in a data folder, and create it if it does not exist. Raises Refused if it cannot be used.
+        """Open the store in a data directory, creating it if necessary. Raises Refused if it cannot be used.
 
-        For tests: `migrations` are those of another program, and `migrated` is called before a migration is committed.
+        For tests: `migrations` overrides the migrations, and `migrated` is called before each is committed.
         """
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         refuse_network_file_system(folder)
@@ -103,7 +103,7 @@ class Store:
             schema.check(folder / DATABASE, lock.store)
             lock.record_revision(check_revision(folder / DATABASE, lock.revision))
             engine = open_engine(folder / DATABASE, synchronous=synchronous)
-            keep = lambda found: upgrade_backup.keep(engine, folder, found, schema, environment.now())  # noqa: E731
+            keep = lambda revision: upgrade_backup.keep(engine, folder, revision, schema, environment.now())  # noqa: E731
             lock.name_store(schema.prepare(engine, environment, keep=keep))
         except Newer as error:
             lock.release()
@@ -118,7 +118,7 @@ class Store:
 
     @classmethod
     def in_memory(cls, environment: Environment, watches: WatchTable) -> Store:
-        """For simulation and unit tests: the same SQL on one connection."""
+        """Create an in-memory store for simulations and unit tests. It runs the same SQL on a single connection."""
         engine = open_engine(None)
         prepare(engine, environment)
         store = cls(engine, environment, watches)
@@ -133,29 +133,29 @@ class Store:
         return self.writer.write(fn)
 
     def write_all(self, functions: Sequence[Callable[[Tx], Any]]) -> list[Request]:
-        """Run several independent writes for the price of one. See `Writer.write_all`."""
+        """Run several independent writes with a single commit. See `Writer.write_all`."""
         return self.writer.write_all(functions)
 
     def add_commit_hook(self, hook: CommitHook) -> None:
-        """Offer each transaction to a hook from now on. See `CommitHook`."""
+        """Register a hook for all future transactions. See `CommitHook`."""
         self.writer.add_hook(hook)
 
     def add_follower(self, follower: Follower) -> None:
-        """Tell `follower` of each change before it is committed. Call it while holding `publishing`."""
+        """Notify `follower` of each change before it is committed. The caller must hold `publishing`."""
         self.writer.add_follower(follower)
 
     def subscribe(self, listener: Listener) -> None:
-        """Call `listener` with the notes of each transaction, after COMMIT and before the writers return."""
+        """Call `listener` with each transaction's notifications, after COMMIT and before the writes return."""
         self._listeners.append(listener)
 
-    def _record_revision(self, notes: Sequence[object]) -> None:
-        newest = max((note.revision for note in notes_of(notes, RevisionAdded)), default=0)
+    def _record_revision(self, notifications: Sequence[object]) -> None:
+        newest = max((notification.revision for notification in notes_of(notifications, RevisionAdded)), default=0)
         if newest and self._lock is not None:
             self._lock.record_revision(newest)
 
     @contextmanager
     def read(self) -> Iterator[Tx]:
-        """One snapshot, which does not change while others write."""
+        """Open a consistent snapshot that is unaffected by concurrent writes."""
         connection = self._take()
         connection.begin(writing=False)
         try:
@@ -165,11 +165,11 @@ class Store:
             self._put_back(connection)
 
     def read_followed(self) -> AbstractContextManager[Tx]:
-        """A snapshot of exactly the state that followers have. Call it while holding `publishing`."""
+        """Open a snapshot of exactly the state that followers have seen. The caller must hold `publishing`."""
         return self.read()
 
     def _take(self) -> PinnedConnection:
-        """An idle connection of the calling thread; a thread has one for each snapshot that it keeps open at once."""
+        """Take one of the calling thread's idle connections. A thread needs one per concurrently open snapshot."""
         if self.folder is None:
             return self._writing
         if self._free():
@@ -189,15 +189,15 @@ class Store:
         return free
 
     def heard_since(self, started_at: float) -> float:
-        """From when on the silence of a node counts, in unix seconds.
+        """Return the Unix time since which the server has been able to record heartbeats.
 
-        Not before the server started, nor while the database could not store heartbeats.
+        Time before the server started, or before the last failed write, does not count against a node.
         """
-        passed = self._environment.monotonic() - self.writer.failed_at
-        return max(started_at, self._environment.now() - passed)
+        elapsed = self._environment.monotonic() - self.writer.failed_at
+        return max(started_at, self._environment.now() - elapsed)
 
     def close(self) -> None:
-        """Finish waiting writes, merge the log into the database, and unlock the folder. Closing twice does no harm."""
+        """Finish pending writes, checkpoint the WAL, and unlock the data directory. Safe to call twice."""
         if self._closed:
             return
         self._closed = True
@@ -217,13 +217,13 @@ class Store:
         self._writing.close()
 
     def _checkpoint(self) -> None:
-        """If the disk is full the log stays as it is, and the next start reads it."""
+        """Checkpoint the WAL. If the disk is full, the WAL is left in place and recovered at the next startup."""
         try:
             self._writing.driver.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         except self._writing.errors as error:
-            log.warning("cannot merge the log into the database", error=str(error))
+            log.warning("cannot checkpoint the write-ahead log", error=str(error))
 
 
-def notes_of(notes: Sequence[object], type_: type[T]) -> list[T]:
-    """The notes of one type, in order."""
-    return [note for note in notes if type(note) is type_]
+def notes_of(notifications: Sequence[object], type_: type[T]) -> list[T]:
+    """Return the notifications of one type, in order."""
+    return [notification for notification in notifications if type(notification) is type_]

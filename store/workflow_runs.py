@@ -1,4 +1,4 @@
-"""Workflow runs: requested once for each key, started by a scheduler, and finished by a completion."""
+"""Workflow runs. Each is requested once per key, started by a scheduler, and ended by a completion report."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ LISTED = 1000
 
 
 def ensure(tx: Tx, owner: Resource[Any, Any], request: RunRequest) -> RunRecord:
-    """Return the newest attempt of a request. Creates one if there is none, or if the last one was interrupted.
+    """Return a request's latest attempt, creating one if there is none or if the latest was interrupted.
 
-    A new attempt continues where the interrupted one stopped. Schedulers are notified after the commit. Raises
-    EffectMismatch if the key belongs to another workflow or input.
+    A new attempt resumes where the interrupted one stopped. Schedulers are notified after the commit. Raises
+    EffectMismatch if the key was recorded with a different workflow or input.
     """
-    found = find(tx, owner.uid, request.key)
-    if found is not None and (found.workflow, found.fingerprint) != (request.workflow, request.fingerprint):
-        stored, asked = ({"workflow": one.workflow, "input": one.input} for one in (found, request))
-        raise EffectMismatch(request.key, stored, asked)
-    if found is not None and found.state != "interrupted":
-        return found
-    if found is not None:
-        return create_attempt(tx, found, found.attempt + 1)
-    made = RunRecord(
+    latest = find(tx, owner.uid, request.key)
+    if latest is not None and (latest.workflow, latest.fingerprint) != (request.workflow, request.fingerprint):
+        stored, requested = ({"workflow": source.workflow, "input": source.input} for source in (latest, request))
+        raise EffectMismatch(request.key, stored, requested)
+    if latest is not None and latest.state != "interrupted":
+        return latest
+    if latest is not None:
+        return create_attempt(tx, latest, latest.attempt + 1)
+    run = RunRecord(
         run_id=tx.new_uuid(),
         uid=owner.uid,
         key=request.key,
@@ -53,17 +53,17 @@ def ensure(tx: Tx, owner: Resource[Any, Any], request: RunRequest) -> RunRecord:
         epoch=0,
         created_at=tx.now,
     )
-    put(tx, made)
-    return made
+    put(tx, run)
+    return run
 
 
 def create_attempt(tx: Tx, run: RunRecord, attempt: int) -> RunRecord:
     """Create another attempt that reuses the steps of a finished run.
 
-    It takes over all steps of an interrupted run. Of any other run it copies the completed steps, and those whose
-    outcome a person must decide; failed steps run again.
+    The new attempt takes over all steps of an interrupted run. From any other run, it copies the completed steps and
+    those whose outcome an operator must resolve. Failed steps run again.
     """
-    made = replace(
+    new_run = replace(
         run,
         run_id=tx.new_uuid(),
         attempt=attempt,
@@ -76,21 +76,21 @@ def create_attempt(tx: Tx, run: RunRecord, attempt: int) -> RunRecord:
         completed_at=None,
         forked_from=run.run_id,
     )
-    put(tx, made)
+    put(tx, new_run)
     steps = workflow_steps.c
     if run.state == "interrupted":
-        tx.write(update(workflow_steps).where(steps.run_id == run.run_id).values(run_id=made.run_id))
-        return made
+        tx.write(update(workflow_steps).where(steps.run_id == run.run_id).values(run_id=new_run.run_id))
+        return new_run
     uncertain = (steps.state == "started") & (steps.manual == 1)
     statement = select(workflow_steps).where(steps.run_id == run.run_id, (steps.state == "done") | uncertain)
-    rows = [{**row._mapping, "run_id": made.run_id} for row in tx.execute(statement)]
+    rows = [{**row._mapping, "run_id": new_run.run_id} for row in tx.execute(statement)]
     if rows:
         tx.write(insert(workflow_steps), rows)
-    return made
+    return new_run
 
 
 def lineage(tx: Tx, run: RunRecord) -> tuple[tuple[str, ...], RunRecord | None]:
-    """The ids of a run and of the interrupted attempts before it, and the run that the first was forked from."""
+    """Return the IDs of a run and its interrupted predecessors, and the run that the earliest was forked from."""
     ids = [run.run_id]
     before = _predecessor(tx, run)
     while before is not None and before.state == "interrupted":
@@ -103,34 +103,34 @@ def _predecessor(tx: Tx, run: RunRecord) -> RunRecord | None:
     return None if run.forked_from is None else by_id(tx, run.forked_from)
 
 
-def put(tx: Tx, made: RunRecord) -> None:
+def put(tx: Tx, run: RunRecord) -> None:
     """Store a new attempt and notify schedulers."""
     tx.write(
         insert(table).values(
-            run_id=made.run_id,
-            uid=made.uid,
-            request_key=made.key,
-            attempt=made.attempt,
-            owner_kind=made.owner.kind,
-            owner_project=made.owner.project,
-            owner_name=made.owner.name,
-            workflow=made.workflow,
-            fingerprint=made.fingerprint,
-            input=canonical(made.input),
-            state=made.state,
-            epoch=made.epoch,
-            created_at=made.created_at,
-            engine=made.engine,
-            forked_from=made.forked_from,
+            run_id=run.run_id,
+            uid=run.uid,
+            request_key=run.key,
+            attempt=run.attempt,
+            owner_kind=run.owner.kind,
+            owner_project=run.owner.project,
+            owner_name=run.owner.name,
+            workflow=run.workflow,
+            fingerprint=run.fingerprint,
+            input=canonical(run.input),
+            state=run.state,
+            epoch=run.epoch,
+            created_at=run.created_at,
+            engine=run.engine,
+            forked_from=run.forked_from,
         )
     )
-    words = f"{made.workflow} {made.key}: attempt {made.attempt}, run {made.run_id}"
-    events.add(tx, made.owner, made.uid, Event("WorkflowRequested", words))
-    tx.notify(RunDue(made.run_id))
+    message = f"{run.workflow} {run.key}: attempt {run.attempt}, run {run.run_id}"
+    events.add(tx, run.owner, run.uid, Event("WorkflowRequested", message))
+    tx.notify(RunDue(run.run_id))
 
 
 def find(tx: Tx, uid: str, key: str) -> RunRecord | None:
-    """The newest attempt of a request."""
+    """Return a request's latest attempt."""
     statement = select(table).where(table.c.uid == uid, table.c.request_key == key).order_by(table.c.attempt.desc())
     row = tx.execute(statement.limit(1)).first()
     return None if row is None else _record(row)
@@ -142,7 +142,7 @@ def by_id(tx: Tx, run_id: str) -> RunRecord | None:
 
 
 def list_of(tx: Tx, uid: str) -> tuple[RunRecord, ...]:
-    """The runs of a resource, oldest first."""
+    """Return a resource's runs, oldest first."""
     statement = (
         select(table).where(table.c.uid == uid).order_by(table.c.created_at, table.c.request_key, table.c.attempt)
     )
@@ -150,7 +150,7 @@ def list_of(tx: Tx, uid: str) -> tuple[RunRecord, ...]:
 
 
 def active_keys(tx: Tx, uid: str) -> list[str]:
-    """The request keys of a resource's runs that have not ended."""
+    """Return the request keys of a resource's active runs."""
     active = table.c.state.in_(sorted(ACTIVE))
     statement = select(table.c.request_key).where(table.c.uid == uid, active).order_by(table.c.request_key)
     return [row.request_key for row in tx.execute(statement)]
@@ -159,9 +159,9 @@ def active_keys(tx: Tx, uid: str) -> list[str]:
 def list_all(
     tx: Tx, *, project: str = "", begins: str = "", limit: int = LISTED, projects: Collection[str] | None = None
 ) -> tuple[tuple[RunRecord, ...], int]:
-    """Up to `limit` runs, newest first, and the number of those left out. Finished runs are left out first.
+    """Return up to `limit` runs, newest first, and the number omitted. Finished runs are omitted first.
 
-    `begins` is a prefix of their ids. With `projects`, only runs in these projects count.
+    `begins` filters by run ID prefix, and `projects` by project.
     """
     matching = table.c.run_id.startswith(begins, autoescape=True)
     if project:
@@ -170,9 +170,9 @@ def list_all(
         matching &= table.c.owner_project.in_(sorted(projects))
     finished = table.c.state.in_(sorted(FINAL))
     statement = select(table).where(matching).order_by(finished, table.c.created_at.desc(), table.c.run_id).limit(limit)
-    found = sorted(map(_record, tx.execute(statement)), key=lambda run: run.created_at, reverse=True)
+    runs = sorted(map(_record, tx.execute(statement)), key=lambda run: run.created_at, reverse=True)
     count = int(tx.execute(select(func.count()).select_from(table).where(matching)).scalar_one())
-    return tuple(found), count - len(found)
+    return tuple(runs), count - len(runs)
 
 
 def count(tx: Tx, state: RunState) -> int:
@@ -180,52 +180,52 @@ def count(tx: Tx, state: RunState) -> int:
 
 
 def due(tx: Tx) -> tuple[str, ...]:
-    """The ids of runs that a scheduler has to start or continue."""
+    """Return the IDs of the runs that a scheduler needs to start or resume."""
     statement = select(table.c.run_id).where(table.c.state.in_(("pending", "running"))).order_by(table.c.created_at)
     return tuple(row.run_id for row in tx.execute(statement))
 
 
-def complete(tx: Tx, said: Completion) -> str | None:
-    """Finish a run and wake its owner. Returns None, or the reason why the completion is ignored.
+def complete(tx: Tx, completion: Completion) -> str | None:
+    """Finish a run and enqueue its owner. Returns None on success, or the reason why the completion was ignored.
 
-    A completion has to name the request, the run and the attempt, and never overwrites a final state. No claim is
-    needed. Ignored completions are recorded as events.
+    A completion must match the request, the run and the attempt, and never overwrites a final state. It needs no
+    claim. Ignored completions are recorded as events.
     """
-    run = by_id(tx, said.run_id)
+    run = by_id(tx, completion.run_id)
     if run is None:
         return "no such run"
-    refused = _refused(tx, run, said)
-    if refused is not None:
-        words = f"{said.key}: run {said.run_id} reported {said.state}: {refused}"
-        events.add(tx, run.owner, said.uid, Event("WorkflowCompletionIgnored", words, "Warning"))
-        return refused
-    error = None if said.error is None else shortened(said.error)
-    result = None if said.result is None else canonical(said.result)
-    change(tx, run, state=said.state, result=result, error=error, completed_at=tx.now, waits_for=None)
+    reason = _reason_to_ignore(tx, run, completion)
+    if reason is not None:
+        message = f"{completion.key}: run {completion.run_id} reported {completion.state}: {reason}"
+        events.add(tx, run.owner, completion.uid, Event("WorkflowCompletionIgnored", message, "Warning"))
+        return reason
+    error = None if completion.error is None else shortened(completion.error)
+    result = None if completion.result is None else canonical(completion.result)
+    change(tx, run, state=completion.state, result=result, error=error, completed_at=tx.now, waits_for=None)
     return None
 
 
-def _refused(tx: Tx, run: RunRecord, completion: Completion) -> str | None:
+def _reason_to_ignore(tx: Tx, run: RunRecord, completion: Completion) -> str | None:
     if (run.uid, run.key, run.attempt) != (completion.uid, completion.key, completion.attempt):
-        return "it is for another request or attempt"
+        return "it is for a different request or attempt"
     newest = find(tx, run.uid, run.key)
     if newest is not None and newest.run_id != run.run_id:
-        return f"attempt {newest.attempt} has replaced it"
+        return f"it was superseded by attempt {newest.attempt}"
     if run.state not in ACTIVE:
         same = (run.state, run.result, run.error) == (completion.state, completion.result, completion.error)
-        return "it has been reported already" if same else f"the run is already {run.state}"
+        return "it has already been reported" if same else f"the run is already {run.state}"
     return None
 
 
 def change(tx: Tx, run: RunRecord, **values: Any) -> None:
-    """Change an active run, record a new state as an event, and wake the owner."""
+    """Update an active run, record any state change as an event, and enqueue the owner."""
     tx.write(update(table).where(table.c.run_id == run.run_id, table.c.state.in_(sorted(ACTIVE))).values(**values))
     state = values.get("state", run.state)
     if state != run.state:
-        why = values.get("error") or values.get("waits_for")
-        words = f"{run.workflow} {run.key}: {state}" + (f", {why}" if why else "")
+        detail = values.get("error") or values.get("waits_for")
+        message = f"{run.workflow} {run.key}: {state}" + (f", {detail}" if detail else "")
         severity = "Warning" if state in ("failed", "interrupted", "waiting") else "Normal"
-        events.add(tx, run.owner, run.uid, Event("WorkflowStateChanged", words, severity))  # type: ignore[arg-type]
+        events.add(tx, run.owner, run.uid, Event("WorkflowStateChanged", message, severity))  # type: ignore[arg-type]
     if state == "pending":
         tx.notify(RunDue(run.run_id))
     owner = resources.by_uid(tx, run.uid)
@@ -236,8 +236,8 @@ def change(tx: Tx, run: RunRecord, **values: Any) -> None:
 def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | None:
     """Mark a run as running in a new process, which gets the next epoch.
 
-    Returns None for a run that is not due or belongs to another engine or server, and while effects are held. With
-    `new=False` also for a run that no engine has started yet.
+    Returns None if the run is not due, if it belongs to another engine or server, or if effects are on hold. With
+    `new=False`, also returns None if no engine has started the run yet.
     """
     run = by_id(tx, run_id)
     if run is None or run.state not in ("pending", "running") or pauses.find_hold(tx) is not None:
@@ -246,28 +246,28 @@ def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | 
         return None
     values = {"state": "running", "epoch": run.epoch + 1, "engine": engine, "error": None}
     other = select(servers.c.id).where(servers.c.id == table.c.server, servers.c.id != tx.server)
-    free = (table.c.state == "pending") | ~other.exists()
-    if not tx.write(update(table).where(table.c.run_id == run_id, free).values(server=tx.server, **values)).rowcount:
+    unowned = (table.c.state == "pending") | ~other.exists()
+    if not tx.write(update(table).where(table.c.run_id == run_id, unowned).values(server=tx.server, **values)).rowcount:
         return None
     return replace(run, **values)  # type: ignore[arg-type]
 
 
 def release_of(tx: Tx, server: str) -> None:
-    """Leave the runs of a server whose lease is over to the others."""
-    its = (table.c.state == "running", table.c.server == server)
-    for run_id in tx.execute(select(table.c.run_id).where(*its).order_by(table.c.created_at)).scalars().all():
+    """Release the runs of a server whose lease has expired, so that other servers can resume them."""
+    owned = (table.c.state == "running", table.c.server == server)
+    for run_id in tx.execute(select(table.c.run_id).where(*owned).order_by(table.c.created_at)).scalars().all():
         tx.notify(RunDue(run_id))
-    tx.write(update(table).where(*its).values(server=None))
+    tx.write(update(table).where(*owned).values(server=None))
 
 
 def has_moved(tx: Tx, run: RunRecord) -> bool:
-    """Whether another server has taken a run since this one began it."""
+    """Return True if another server has taken over the run since this server began it."""
     owner = tx.execute(select(table.c.server).where(table.c.run_id == run.run_id)).scalar_one_or_none()
     return owner not in (None, tx.server)
 
 
 def record_obstacle(tx: Tx, run_id: str, why: str) -> None:
-    """Record why a due run cannot continue, and wake its owner."""
+    """Record why a due run cannot continue, and enqueue its owner."""
     run = by_id(tx, run_id)
     if run is not None and run.state in ("pending", "running") and run.error != shortened(why):
         tx.write(update(table).where(table.c.run_id == run_id).values(error=shortened(why)))
@@ -277,31 +277,31 @@ def record_obstacle(tx: Tx, run_id: str, why: str) -> None:
 
 
 def unknown_ids(tx: Tx, run_ids: Sequence[str]) -> tuple[str, ...]:
-    """Those of the ids that have no run."""
+    """Return the IDs that do not belong to any run."""
     statement = select(table.c.run_id).where(table.c.run_id.in_(run_ids))
     known = {row.run_id for row in tx.execute(statement)}
     return tuple(run_id for run_id in run_ids if run_id not in known)
 
 
 def cancel(tx: Tx, run: RunRecord, why: str) -> None:
-    """Fail an active run, and record the steps whose outcome is unknown as an event."""
+    """Fail an active run, and record an event that lists any steps whose outcome is unknown."""
     change(tx, run, state="failed", error=f"cancelled: {why}", completed_at=tx.now, waits_for=None)
     tx.notify(RunCancelled(run.run_id))
     steps = workflow_steps.c
     statement = select(steps.name).where(steps.run_id == run.run_id, steps.state == "started", steps.manual == 1)
     uncertain = [row.name for row in tx.execute(statement.order_by(steps.name))]
     if uncertain:
-        words = f"{run.workflow} {run.key}: unknown whether these steps have happened: {', '.join(uncertain)}"
-        events.add(tx, run.owner, run.uid, Event("WorkflowUncertain", words, "Warning"))
+        message = f"{run.workflow} {run.key}: the outcome of these steps is unknown: {', '.join(uncertain)}"
+        events.add(tx, run.owner, run.uid, Event("WorkflowUncertain", message, "Warning"))
 
 
 def drop_old(tx: Tx, before: float, most: int) -> int:
-    """Delete up to `most` finished runs of deleted owners. Returns their number."""
+    """Delete up to `limit` finished runs whose owners no longer exist, and return the number deleted."""
     owner = select(resources_table.c.uid).where(resources_table.c.uid == table.c.uid).exists()
     statement = select(table.c.run_id).where(table.c.completed_at < before, ~owner).limit(most)
     old = [row.run_id for row in tx.execute(statement)]
-    for each in (workflow_steps, table):
-        tx.write(delete(each).where(each.c.run_id.in_(old)))
+    for target in (workflow_steps, table):
+        tx.write(delete(target).where(target.c.run_id.in_(old)))
     return len(old)
 
 

@@ -1,4 +1,4 @@
-"""The steps of workflow runs, recorded so that another process can continue after the last completed step."""
+"""Workflow steps, recorded so that another process can resume a run after its last completed step."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ from rmctl.store.effects import shortened
 
 Next = Literal["run", "waits"]
 CHECKPOINT = 2
-"""Value of the column `manual` for a step that only a person can complete."""
+"""The value of the `manual` column for a step that only an operator can complete."""
 
 
 def list_of(tx: Tx, run_id: str) -> tuple[StepRecord, ...]:
-    """The steps of a run, in the order of their start."""
+    """Return a run's steps, ordered by start time."""
     statement = select(table).where(table.c.run_id == run_id).order_by(table.c.started_at, table.c.name)
     return tuple(map(_record, tx.execute(statement)))
 
 
 def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool) -> StepRecord | Next:
-    """Start a step. Returns its record if it has finished already, and `run` if it has to run.
+    """Start a step. Returns its record if it has already finished, or `run` if the caller must run it.
 
-    If an earlier process started a manual step and did not finish it, its outcome is unknown: the run waits for a
-    person, and the answer is `waits`. Raises Superseded.
+    If an earlier process started a manual step but did not finish it, the outcome is unknown. The run then waits for an
+    operator, and the result is `waits`. Raises Superseded.
     """
     _fence(tx, run)
-    found = find(tx, run.run_id, name)
-    if found is None:
+    step = find(tx, run.run_id, name)
+    if step is None:
         row = {"run_id": run.run_id, "name": name, "manual": int(manual), "started_at": tx.now}
         tx.write(insert(table).values(state="started", epoch=run.epoch, **row))
         return "run"
-    if found.state != "started":
-        return found
-    if found.manual:
+    if step.state != "started":
+        return step
+    if step.manual:
         wait(tx, run, name)
         return "waits"
     tx.write(_update(run.run_id, name).values(epoch=run.epoch))
@@ -48,12 +48,12 @@ def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool) -> StepRecord | Ne
 
 
 def checkpoint(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
-    """Like `begin`, for a step that only a person can complete."""
+    """Like `begin`, for a step that only an operator can complete."""
     _fence(tx, run)
-    found = find(tx, run.run_id, name)
-    if found is not None and found.state != "started":
-        return found
-    if found is None:
+    step = find(tx, run.run_id, name)
+    if step is not None and step.state != "started":
+        return step
+    if step is None:
         row = {"run_id": run.run_id, "name": name, "manual": CHECKPOINT, "started_at": tx.now}
         tx.write(insert(table).values(state="started", epoch=run.epoch, **row))
     wait(tx, run, name)
@@ -86,7 +86,7 @@ def forget(tx: Tx, run: RunRecord, name: str) -> None:
 
 
 def resolve(tx: Tx, run: RunRecord, *, happened: bool, result: Any = None) -> None:
-    """Record whether the step that a run waits for has happened, and continue the run."""
+    """Record whether the step that a run is waiting on actually happened, and resume the run."""
     assert run.waits_for is not None
     if happened:
         stored = None if result is None else canonical(result)
@@ -101,7 +101,7 @@ def wait(tx: Tx, run: RunRecord, name: str) -> None:
 
 
 class Superseded(Exception):
-    """Another process has taken over the run, or it has finished."""
+    """Another process has taken over the run, or the run has finished."""
 
 
 def _fence(tx: Tx, run: RunRecord) -> None:

@@ -1,1 +1,1 @@
-"""Backups, audits, and what may be deleted."""
+"""Backups, restores, audits and data retention."""

@@ -1,4 +1,4 @@
-"""Backups: copies of the database, made while the server writes, and verified by reading them back."""
+"""Online backups of the database, verified by reading them back."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from rmctl.store.resource_rows import verified
 
 NAME = "backup"
 FOLDER = "backups"
-GET_WHOLE = "start a server on that folder, then run rmctl backup"
+GET_WHOLE = "start a server on that directory, then run rmctl backup"
 PART_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True)
 class Verified:
-    """The content of a verified backup: the number of rows by table, and the revision of the last write."""
+    """A summary of a verified backup, including its row counts by table and the revision of its last write."""
 
     schema: str
     revision: int
@@ -46,13 +46,13 @@ class Verified:
 
 
 def make(engine: Engine, path: Path, schema: Schema | None = None) -> Verified:
-    """Write a backup and verify it. Raises Full, OSError, and Refused if the backup is damaged."""
+    """Write a backup and verify it. Raises Full, OSError, or Refused if the backup is damaged."""
     copy(engine, path)
     return verify(path, schema)
 
 
 def open_backup(engine: Engine, path: Path) -> tuple[Verified, BinaryIO]:
-    """Write a backup and return it open for reading. The file has no name any more, so that it needs no cleanup."""
+    """Write a backup and return it open for reading. The file is already unlinked, so it needs no cleanup."""
     try:
         verified = make(engine, path)
         return verified, path.open("rb")
@@ -61,15 +61,15 @@ def open_backup(engine: Engine, path: Path) -> tuple[Verified, BinaryIO]:
 
 
 def verify(path: Path, schema: Schema | None = None) -> Verified:
-    """Read a backup, with every row of every table and the checksum of every resource.
+    """Verify a backup by reading every row of every table and checking every resource's checksum.
 
-    A backup of an older release has the tables of that release. Raises Refused, which names the problem.
+    A backup from an older release has that release's tables. Raises Refused with a description of the problem.
     """
     if not path.is_file():
         raise Refused(f"{path}: no such file")
     log_file = path.with_name(f"{path.name}-wal")
     if log_file.exists() and log_file.stat().st_size:
-        raise Refused(f"{path}: the last writes are in {log_file.name} beside it: {GET_WHOLE}")
+        raise Refused(f"{path}: the latest writes are still in {log_file.name}: {GET_WHOLE}")
     engine = create_engine(
         "sqlite://",
         creator=lambda: sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro&immutable=1", uri=True),
@@ -77,9 +77,9 @@ def verify(path: Path, schema: Schema | None = None) -> Verified:
     )
     try:
         with engine.connect() as connection, connection.begin():
-            wrong = connection.exec_driver_sql("PRAGMA integrity_check").scalar()
-            if wrong != "ok":
-                raise Refused(f"{path}: damaged: {str(wrong).splitlines()[0]}")
+            verdict = connection.exec_driver_sql("PRAGMA integrity_check").scalar()
+            if verdict != "ok":
+                raise Refused(f"{path}: damaged: {str(verdict).splitlines()[0]}")
             version = _schema(connection, path, schema or Schema())
             tx = Tx(PinnedConnection(connection), 0.0, writable=False)
             tables = inspect(connection).get_table_names()
@@ -98,12 +98,12 @@ def verify(path: Path, schema: Schema | None = None) -> Verified:
 
 
 def keep_record(tx: Tx, verified: Verified, where: str) -> None:
-    """Record a backup as the newest one."""
+    """Record a backup as the most recent one."""
     meta.put(tx, NAME, record_of(verified, where, tx.now))
 
 
 def record_of(verified: Verified, where: str, now: float) -> Document:
-    """See `last`. `at` is when the backup was verified."""
+    """Build the record that `last` returns. `at` is when the backup was verified."""
     return {
         "at": now,
         "revision": verified.revision,
@@ -114,18 +114,20 @@ def record_of(verified: Verified, where: str, now: float) -> Document:
 
 
 def last(tx: Tx) -> Document | None:
-    """The newest backup: `at` (unix seconds), `revision`, `size`, `sha256`, `where`."""
-    found: Document | None = meta.find(tx, NAME)
-    return found
+    """Return the most recent backup's `at` (Unix seconds), `revision`, `size`, `sha256` and `where`."""
+    record: Document | None = meta.find(tx, NAME)
+    return record
 
 
 def _schema(connection: Connection, path: Path, schema: Schema) -> str:
-    found = find_revision(connection)
-    if found is None:
-        raise Refused(f"{path}: is not an rmctl database")
-    if found not in schema.known:
-        raise Refused(f"{path}: has schema {found}, this program knows up to {schema.head}: use the newer rmctl")
-    return found
+    revision = find_revision(connection)
+    if revision is None:
+        raise Refused(f"{path}: not an rmctl database")
+    if revision not in schema.known:
+        raise Refused(
+            f"{path}: has schema {revision}, but this release only supports up to {schema.head}: use a newer rmctl"
+        )
+    return revision
 
 
 def _count(tx: Tx, rows: TableClause) -> int:
@@ -133,7 +135,7 @@ def _count(tx: Tx, rows: TableClause) -> int:
 
 
 def copy(engine: Engine, path: Path) -> None:
-    """Copy a database to one file without a log. Readers and the writer are not blocked. Raises Full, OSError."""
+    """Copy a database to a single file with no WAL, without blocking readers or the writer. Raises Full or OSError."""
     with engine.connect() as connection:
         if engine.name != "sqlite":
             copy_rows(connection.execution_options(**READ), path)
@@ -150,13 +152,16 @@ def copy(engine: Engine, path: Path) -> None:
 
 
 def copy_rows(source: Connection, path: Path) -> None:
-    """Write the snapshot of a database on PostgreSQL to a new SQLite file. Raises Failed, Refused, OSError."""
+    """Write a snapshot of a PostgreSQL database to a new SQLite file. Raises Failed, Refused or OSError."""
     schema = Schema()
-    found = find_revision(source)
-    if found is None:
-        raise Refused("the database has no store of rmctl")
-    if found != schema.head:
-        raise Refused(f"the database has schema {found}, this program {schema.head}: use the rmctl of its servers")
+    revision = find_revision(source)
+    if revision is None:
+        raise Refused("the database does not contain an rmctl store")
+    if revision != schema.head:
+        raise Refused(
+            f"the database has schema {revision}, but this release uses {schema.head}: "
+            "use the same rmctl version as its servers"
+        )
     path.touch(0o600, exist_ok=False)
     try:
         with open_engine(path).connect() as target:
@@ -171,16 +176,16 @@ def copy_rows(source: Connection, path: Path) -> None:
 
 
 def digest(path: Path) -> str:
-    """The SHA-256 of a backup. Must not be called for a database in use: closing the file would drop its locks."""
-    found = hashlib.sha256()
+    """Return a backup's SHA-256. Never call this on a live database: closing the file would release SQLite's locks."""
+    hasher = hashlib.sha256()
     with path.open("rb") as file:
-        while part := file.read(PART_BYTES):
-            found.update(part)
-    return found.hexdigest()
+        while chunk := file.read(PART_BYTES):
+            hasher.update(chunk)
+    return hasher.hexdigest()
 
 
 def sync(path: Path) -> None:
-    """Flush a file and its directory entry to the disk."""
+    """Flush a file and its directory entry to disk."""
     for name, flags in ((path, os.O_RDONLY), (path.parent, os.O_RDONLY | os.O_DIRECTORY)):
         handle = os.open(name, flags | os.O_CLOEXEC)
         try:

@@ -1,4 +1,4 @@
-"""The epoch of a database, which tells a restored database from the one that it has replaced."""
+"""The database epoch, which distinguishes a restored database from the one that it replaced."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAME = "epoch"
 
 @dataclass(frozen=True)
 class Epoch:
-    """`number` is 0 until the first restore. Numbers are comparable only within one store id, which restores retain."""
+    """`number` is 0 until the first restore. Numbers are only comparable within a store ID, which restores preserve."""
 
     store_id: str
     number: int
@@ -25,11 +25,11 @@ class Epoch:
 
 
 def get(tx: Tx) -> Epoch:
-    """It cannot change while a server runs."""
+    """Return the current epoch, which cannot change while a server is running."""
     store_id = tx.execute(select(meta_table.c.value).where(meta_table.c.name == "store")).scalar_one_or_none()
     return Epoch(store_id or "", meta.find(tx, NAME) or 0)
 
 
 def after_restore(number: int, now: float) -> int:
-    """At least the Unix time, so that a later restore wins even if its backup is older."""
+    """Return the next epoch. It is at least the Unix time, so that a later restore wins even with an older backup."""
     return max(number + 1, int(now))

@@ -1,4 +1,4 @@
-"""The integrity check: structure of the database, checksums of resources, and the log of changes."""
+"""The integrity check, which covers the database structure, resource checksums and the change log."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from rmctl.store.errors import Corrupt
 from rmctl.store.resource_rows import verified
 
 MAX_FINDINGS = 100
-"""Reported findings about the structure of the file."""
+"""The maximum number of structural problems to report."""
 
 
 class Finding(NamedTuple):
-    """`kind` is one of:
+    """A problem found by the integrity check. `kind` is one of:
 
-    - file: the structure of the database is damaged
+    - file: the database structure is damaged
     - row: a resource does not match its checksum
     - reference: a row refers to a row that does not exist
     - log: a resource differs from its newest change
-    - memory: a value that the server keeps differs from its row
+    - memory: a cached value differs from its row
     """
 
     kind: str
@@ -37,14 +37,14 @@ class Finding(NamedTuple):
 
 
 def verify(tx: Tx) -> tuple[Finding, ...]:
-    """Everything that differs from what was written. PostgreSQL guards its own pages and references."""
+    """Run all checks. On PostgreSQL, pages and foreign keys are skipped, because the database protects them."""
     if tx.connection.dialect.name != "sqlite":
         return (*_rows(tx), *_log(tx))
     return (*_structure(tx), *_rows(tx), *_references(tx), *_log(tx))
 
 
 def counts(tx: Tx) -> Document:
-    """The number of resources and changes that `verify` reads."""
+    """Return the number of resources and changes that `verify` reads."""
     return {
         "resources": int(tx.execute(select(func.count()).select_from(resources)).scalar_one()),
         "changes": int(tx.execute(select(func.count()).select_from(changes)).scalar_one()),
@@ -52,9 +52,9 @@ def counts(tx: Tx) -> Document:
 
 
 def _structure(tx: Tx) -> Iterator[Finding]:
-    found = [str(row[0]) for row in tx.execute(text(f"PRAGMA integrity_check({MAX_FINDINGS})"))]
-    if found != ["ok"]:
-        yield from (Finding("file", "state.db", line) for line in found)
+    problems = [str(row[0]) for row in tx.execute(text(f"PRAGMA integrity_check({MAX_FINDINGS})"))]
+    if problems != ["ok"]:
+        yield from (Finding("file", "state.db", line) for line in problems)
 
 
 def _rows(tx: Tx) -> Iterator[Finding]:
@@ -67,11 +67,11 @@ def _rows(tx: Tx) -> Iterator[Finding]:
 
 def _references(tx: Tx) -> Iterator[Finding]:
     for table, rowid, parent, _ in tx.execute(text("PRAGMA foreign_key_check")):
-        yield Finding("reference", str(table), f"row {rowid} refers to a missing row of {parent}")
+        yield Finding("reference", str(table), f"row {rowid} refers to a missing row in {parent}")
 
 
 def _log(tx: Tx) -> Iterator[Finding]:
-    """A resource without any change is correct: the log is compacted."""
+    """Compare each resource with its newest change. Having no changes is valid, because the log is compacted."""
     newest = (
         select(changes.c.uid, func.max(changes.c.revision).label("revision"))
         .where(changes.c.kind != "event")

@@ -22,21 +22,21 @@ from rmctl.store.maintenance.integrity import Finding
 from rmctl.store.resource_rows import RESOURCES, AnyResource
 
 AT_ONCE = 100
-"""So many values are compared in one transaction, so that other writes do not wait."""
-DIFFERS = "differs between the memory of the server and the database; restart the server"
+"""Entries compared per transaction, so that other writes are not held up."""
+DIFFERS = "differs between the server's cache and the database; restart the server"
 Key = Ref | tuple[str, Any]
 """A resource, or the name and key of a list."""
 
 
 def verify(writer: Writer) -> tuple[Finding, ...]:
-    """Changes nothing. It uses transactions of the writer, since only those show the same state as its cache."""
+    """Compare the cache with the database. Read-only, but runs in the writer, the only place where both must agree."""
     keys = writer.write(lambda tx: tx.cache.keys())
-    parts = (keys[first : first + AT_ONCE] for first in range(0, len(keys), AT_ONCE))
-    return tuple(finding for part in parts for finding in writer.write(partial(_compare_in_write, keys=part)))
+    batches = (keys[first : first + AT_ONCE] for first in range(0, len(keys), AT_ONCE))
+    return tuple(finding for batch in batches for finding in writer.write(partial(_compare_in_write, keys=batch)))
 
 
 def compare(tx: Tx, cache: Cache, keys: Iterable[Key]) -> list[Finding]:
-    """`tx` must bypass the cache, as a snapshot does. Keys that were evicted meanwhile do not differ."""
+    """Compare the given keys, skipping any that have been evicted. `tx` must bypass the cache, as a snapshot does."""
     return [Finding("memory", _describe(key), DIFFERS) for key in keys if _differs(tx, cache, key)]
 
 
@@ -53,7 +53,7 @@ def _differs(tx: Tx, cache: Cache, key: Key) -> bool:
             return (cached is not None or cache.is_missing(key)) and _text(cached) != _text(RESOURCES.find(tx, key))
         rows = cache.find_list(*key)
         return rows is not None and _as_stored(rows) != _as_stored(_read_list(tx, *key))
-    except (Corrupt, ValueError):  # the row cannot be read any more
+    except (Corrupt, ValueError):  # the row is no longer readable
         return True
 
 
@@ -76,7 +76,7 @@ def _text(resource: AnyResource | None) -> str | None:
 
 
 def _as_stored(rows: Iterable[object]) -> list[object]:
-    """The request of an effect is stored as JSON, which does not tell a tuple from a list."""
+    """Normalize effect requests to JSON, which does not distinguish tuples from lists."""
     return [
         (replace(row, request={}), canonical(row.request)) if isinstance(row, EffectRecord) else row for row in rows
     ]

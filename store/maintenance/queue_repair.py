@@ -12,17 +12,17 @@ from rmctl.store.queue import enqueue
 
 
 def rebuild(tx: Tx) -> tuple[int, int]:
-    """Make every resource due now, and drop keys without a resource. Claims are not affected.
+    """Enqueue every resource immediately, and drop keys that have no resource. Claims are not affected.
 
-    Returns how many keys were woken and how many were dropped.
+    Returns the number of keys enqueued and the number dropped.
     """
     resource = select(resources.c.uid).where(
         resources.c.kind == table.c.kind, resources.c.project == table.c.project, resources.c.name == table.c.name
     )
     dropped = int(tx.write(delete(table).where(~resource.exists())).rowcount)
     tx.write(update(table).where(table.c.token_hash.is_(None)).values(errors=0, conflicts=0, available_at=tx.now))
-    woken = 0
+    enqueued = 0
     for row in tx.execute(select(resources.c.kind, resources.c.project, resources.c.name)).all():
         enqueue(tx, Ref(row.kind, row.name, row.project))
-        woken += 1
-    return woken, dropped
+        enqueued += 1
+    return enqueued, dropped

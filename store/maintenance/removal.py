@@ -1,4 +1,4 @@
-"""Forced deletion, and deletion of orphans: resources whose owner does not exist any more."""
+"""Forced deletion, and garbage collection of orphans (resources whose owner no longer exists)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.errors import Corrupt
 
 
 def remove(tx: Tx, resource: Resource[Any, Any]) -> None:
-    """Delete a resource that has no children and no open effects. Running instances are kept for the audit to find."""
+    """Delete a resource that has no children or open effects. Running instances are retained for the audit to find."""
     alive = [instance for instance in nodes.list_instances(tx, uid=resource.uid) if instance.alive]
     resources.drop_finalizers(tx, resource)
     for instance in alive:
@@ -23,18 +23,18 @@ def remove(tx: Tx, resource: Resource[Any, Any]) -> None:
 
 
 def find_orphans(tx: Tx) -> tuple[str, ...]:
-    """The uids of all orphans."""
+    """Return the UIDs of all orphans."""
     owners = table.alias()
     owned = select(owners.c.uid).where(owners.c.uid == table.c.owner).exists()
     return tuple(tx.execute(select(table.c.uid).where(table.c.owner.is_not(None), ~owned)).scalars())
 
 
 def delete_orphan(tx: Tx, uid: str) -> None:
-    """Request the deletion of an orphan. A corrupt one is skipped: whoever reads it gets the error."""
+    """Request an orphan's deletion. A corrupt orphan is skipped, because reading it already reports the error."""
     try:
-        found = resources.by_uid(tx, uid)
+        orphan = resources.by_uid(tx, uid)
     except Corrupt:
         return
-    if found is not None and not found.deleting:
-        events.add(tx, found.ref, uid, Event("Orphaned", "its owner does not exist", "Warning"))
-        resources.request_deletion(tx, found)
+    if orphan is not None and not orphan.deleting:
+        events.add(tx, orphan.ref, uid, Event("Orphaned", "its owner no longer exists", "Warning"))
+        resources.request_deletion(tx, orphan)

@@ -1,6 +1,6 @@
-"""Restores a backup into a data folder that no server uses.
+"""Restores a backup into a data directory that no server is using.
 
-Effects are held until somebody resumes them.
+Effects are put on hold until an operator resumes them.
 """
 
 from __future__ import annotations
@@ -24,23 +24,25 @@ from rmctl.store.resource_rows import checksum
 
 SUFFIXES = ("", "-wal", "-shm")
 REVISION_GAP = 1_000_000
-"""Revisions skip at least so many numbers, more than the lost database can have used, so that every watch lists again.
-They also exceed the milliseconds since 1970, so that restoring a backup twice never repeats a revision."""
+"""The minimum revision jump on restore. It exceeds what the lost database could have used, so every watch relists.
+
+The new revision is also at least the Unix time in milliseconds, so restoring a backup twice never repeats a revision.
+"""
 
 GENERATION_GAP = 1000
-"""Unique generations skip at least so many numbers. They are also at least the seconds since 1970."""
+"""The minimum jump for unique generations on restore. The new generation is also at least the Unix time in seconds."""
 
 
 @dataclass(frozen=True)
 class Restored:
-    """`aside` is where the replaced database is kept, None if there was none."""
+    """`aside` is where the replaced database was moved, or None if there was none."""
 
     verified: Verified
     aside: Path | None
 
 
 def restore(file: Path, folder: Path, *, by: str, now: float, replace: bool = False) -> Restored:
-    """Restore a backup. Raises Refused if it is damaged, if the folder is in use, or if it has a database already."""
+    """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database."""
     verified = backups.verify(file)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     refuse_network_file_system(folder)
@@ -49,38 +51,38 @@ def restore(file: Path, folder: Path, *, by: str, now: float, replace: bool = Fa
         database = folder / DATABASE
         if database.exists() and not replace:
             raise Refused(f"{folder} already holds a database")
-        made = folder / f"{DATABASE}.restored"
-        made.unlink(missing_ok=True)
-        _copy(file, made)
-        _prepare(made, file, by=by, now=now)
+        staged = folder / f"{DATABASE}.restored"
+        staged.unlink(missing_ok=True)
+        _copy(file, staged)
+        _prepare(staged, file, by=by, now=now)
         if not (database.exists() and file.samefile(database)):
-            _record_backup(made, backups.record_of(verified, str(file.absolute()), now))
-        if backups.verify(made).rows["resources"] != verified.rows["resources"]:
-            raise Refused(f"the copy {made} differs from {file}: check the disk and try again")
+            _record_backup(staged, backups.record_of(verified, str(file.absolute()), now))
+        if backups.verify(staged).rows["resources"] != verified.rows["resources"]:
+            raise Refused(f"the copy {staged} differs from {file}: check the disk and try again")
         aside = move_aside(folder, now) if database.exists() else None
-        made.replace(database)
+        staged.replace(database)
         backups.sync(database)
     finally:
         lock.release()
     return Restored(verified, aside)
 
 
-def _copy(file: Path, made: Path) -> None:
+def _copy(file: Path, staged: Path) -> None:
     with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as source:
-        made.touch(0o600)
-        with closing(sqlite3.connect(made)) as target:
+        staged.touch(0o600)
+        with closing(sqlite3.connect(staged)) as target:
             source.backup(target)
 
 
-def _prepare(made: Path, file: Path, *, by: str, now: float) -> None:
-    """Hold all effects, raise the epoch, and restart the log of changes at a much higher revision."""
+def _prepare(staged: Path, file: Path, *, by: str, now: float) -> None:
+    """Put effects on hold, advance the epoch, and restart the change log at a much higher revision."""
     reason = f"restored from {file.name}"
     hold = canonical({"reason": reason, "by": by, "since": now})
     restored = canonical({"at": now, "file": str(file), "by": by, "when": rfc3339(now)})
-    with closing(sqlite3.connect(made)) as connection, connection:
+    with closing(sqlite3.connect(staged)) as connection, connection:
         connection.execute("PRAGMA journal_mode=DELETE")
-        found = connection.execute("SELECT value FROM meta WHERE name = ?", (epochs.NAME,)).fetchone()
-        epoch = str(epochs.after_restore(0 if found is None else int(found[0]), now))
+        row = connection.execute("SELECT value FROM meta WHERE name = ?", (epochs.NAME,)).fetchone()
+        epoch = str(epochs.after_restore(0 if row is None else int(row[0]), now))
         for name, value in ((pauses.HOLD, hold), (pauses.RESTORED, restored), (epochs.NAME, epoch)):
             connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (name, value))
         head = connection.execute("SELECT coalesce(max(revision), 0) FROM changes").fetchone()[0]
@@ -91,11 +93,11 @@ def _prepare(made: Path, file: Path, *, by: str, now: float) -> None:
         connection.execute("DELETE FROM sqlite_sequence WHERE name = 'changes'")
         connection.execute("INSERT INTO sqlite_sequence (name, seq) VALUES ('changes', ?)", (revision,))
         connection.execute("UPDATE node_facts SET connected = 0")
-        _raise_generations(connection, now)
+        _advance_generations(connection, now)
 
 
-def _raise_generations(connection: sqlite3.Connection, now: float) -> None:
-    """Give the kinds with `unique_generations` a generation that the lost database cannot have used."""
+def _advance_generations(connection: sqlite3.Connection, now: float) -> None:
+    """Give resources of kinds with `unique_generations` a generation that the lost database cannot have used."""
     connection.row_factory = sqlite3.Row
     kinds = [kind.name for kind in KINDS if kind.unique_generations]
     for row in [row for kind in kinds for row in connection.execute("SELECT * FROM resources WHERE kind = ?", (kind,))]:
@@ -111,14 +113,14 @@ def _raise_generations(connection: sqlite3.Connection, now: float) -> None:
         )
 
 
-def _record_backup(made: Path, record: Document) -> None:
-    """The restored file is the newest backup of what it was restored to."""
-    with closing(sqlite3.connect(made)) as connection, connection:
+def _record_backup(staged: Path, record: Document) -> None:
+    """Record the source file as the restored database's most recent backup."""
+    with closing(sqlite3.connect(staged)) as connection, connection:
         connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (backups.NAME, canonical(record)))
 
 
 def move_aside(folder: Path, now: float) -> Path:
-    """Keep the replaced database with its log in a folder of its own."""
+    """Move the replaced database and its WAL into a new subdirectory, and return that directory."""
     aside = folder / f"replaced-{int(now)}"
     aside.mkdir(mode=0o700)
     for suffix in SUFFIXES:

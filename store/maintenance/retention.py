@@ -1,4 +1,4 @@
-"""Deletion of old rows, and rescheduling after the clock was set back."""
+"""Prunes old rows, and reschedules work after the clock is set back."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import OPEN
 
 KEPT_EFFECTS = 20
-"""Kept of each kind for each existing owner, however old they are, because its reconciles read them."""
+"""Effects retained per kind for each existing owner, regardless of age, because the owner's reconciles read them."""
 NAME = "swept"
 Keys = Sequence[tuple[Any, ...]]
 
 
 def old_effects(tx: Tx, before: float) -> Keys:
-    """Keys of effects that finished before `before`, except for the newest ones of each kind of existing owners."""
+    """Return the keys of effects that finished before `before`, except each existing owner's newest of each kind."""
     rank = func.row_number().over(partition_by=(effects.c.uid, effects.c.kind), order_by=effects.c.created_at.desc())
     ranked = select(effects.c.uid, effects.c.key, effects.c.completed_at, rank.label("rank")).subquery()
     old = select(ranked.c.uid, ranked.c.key).where(
@@ -29,7 +29,7 @@ def old_effects(tx: Tx, before: float) -> Keys:
 
 
 def old_effects_of(tx: Tx, kind: str, label: str, before: float) -> Keys:
-    """Keys of effects that finished before `before` and whose owner has a label, except for each owner's newest."""
+    """Return the keys of effects that finished before `before` and whose owner has a label, except its newest."""
     owners = select(labels.c.uid).where(labels.c.kind == kind, labels.c.key == label)
     newest_first = func.row_number().over(partition_by=effects.c.uid, order_by=effects.c.created_at.desc())
     ranked = (
@@ -46,12 +46,12 @@ def drop_effects(tx: Tx, keys: Keys) -> None:
 
 
 def old_events(tx: Tx, before: float) -> Keys:
-    """Keys of events last seen before `before`. An existing resource keeps its newest event of each type."""
+    """Return the keys of events last seen before `before`, except an existing resource's newest of each type."""
     newer = events.alias()
-    followed = select(newer.c.id).where(
+    superseded = select(newer.c.id).where(
         newer.c.uid == events.c.uid, newer.c.type == events.c.type, newer.c.last_at > events.c.last_at
     )
-    old = select(events.c.id).where(events.c.last_at < before, or_(~_exists(events.c.uid), followed.exists()))
+    old = select(events.c.id).where(events.c.last_at < before, or_(~_exists(events.c.uid), superseded.exists()))
     return [tuple(row) for row in tx.execute(old)]
 
 
@@ -61,15 +61,15 @@ def drop_events(tx: Tx, keys: Keys, before: float) -> None:
 
 
 def drop_credentials(tx: Tx, before: float) -> int:
-    """Delete credentials that expired or were spent before `before`. Returns their number."""
+    """Delete credentials that expired or were spent before `before`. Returns the number deleted."""
     ended = or_(credentials.c.expires_at < before, credentials.c.spent_at < before)
     return int(tx.write(delete(credentials).where(ended)).rowcount)
 
 
 def swept_at(tx: Tx) -> float | None:
-    """When the last sweep finished, in unix seconds."""
-    found = meta.find(tx, NAME)
-    return None if found is None else float(found["at"])
+    """Return when the last sweep finished, in Unix seconds."""
+    sweep = meta.find(tx, NAME)
+    return None if sweep is None else float(sweep["at"])
 
 
 def note_sweep(tx: Tx) -> None:
@@ -81,23 +81,23 @@ def _exists(uid: ColumnElement[str]) -> ColumnElement[bool]:
 
 
 def reschedule_after_clock_change(tx: Tx) -> int:
-    """Make keys and effects due now that last ran in the future. Returns their number.
+    """Make keys and effects whose last run is in the future due immediately, and return their count.
 
-    They were scheduled by a clock that has been set back since, and would run hours late. Silent nodes would then pass
-    for healthy ones. Running too early is harmless.
+    They were scheduled before the clock was set back, and could otherwise run hours late, which would make
+    unresponsive nodes look healthy. Running them early is harmless.
     """
     keys = tx.write(
         update(queue)
-        .where(_free(queue, tx.now), queue.c.last_run_at > tx.now)
+        .where(_unclaimed(queue, tx.now), queue.c.last_run_at > tx.now)
         .values(available_at=tx.now, last_run_at=tx.now)
     )
     due_effects = tx.write(
         update(effects)
-        .where(_free(effects, tx.now), effects.c.started_at > tx.now, effects.c.available_at > tx.now, OPEN)
+        .where(_unclaimed(effects, tx.now), effects.c.started_at > tx.now, effects.c.available_at > tx.now, OPEN)
         .values(available_at=tx.now)
     )
     return int(keys.rowcount + due_effects.rowcount)
 
 
-def _free(table: Table, now: float) -> ColumnElement[bool]:
+def _unclaimed(table: Table, now: float) -> ColumnElement[bool]:
     return or_(table.c.token_hash.is_(None), table.c.expires_at <= now)

@@ -1,4 +1,4 @@
-"""Renames stored custom kinds whose names have become those of built-in kinds."""
+"""Renames stored custom kinds whose names collide with newly added built-in kinds."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from rmctl.store.specs.texts import document_in_log
 
 log = structlog.get_logger("rmctl.store")
 KNOWN_KINDS = "built-in-kinds"
-"""The kinds that were built into the last server. Resources of any other kind are custom ones."""
+"""The `meta` entry that lists the previous server's built-in kinds. Resources of any other kind are custom."""
 KIND_COLUMNS = (
     tables.resources.c.kind,
     tables.labels.c.kind,
@@ -32,11 +32,11 @@ KIND_COLUMNS = (
     tables.effects.c.owner_kind,
     tables.workflow_runs.c.owner_kind,
 )
-"""With `queue` and `changes`, these are all the places that name the kind of a custom resource."""
+"""Together with `queue` and `changes`, these are all the columns that hold a custom resource's kind."""
 
 
 def rename_shadowing_kinds(tx: Tx) -> None:
-    """Call it before anything reads resources. Raises Refused if the new name of a kind is in use."""
+    """Rename colliding kinds. Call this before anything reads resources. Raises Refused if a new name is in use."""
     known = meta.find(tx, KNOWN_KINDS)
     if known == sorted(registry.BUILT_IN):
         return
@@ -46,11 +46,11 @@ def rename_shadowing_kinds(tx: Tx) -> None:
         stored = _stored_resources(tx, name)
         custom = {uid: ref for uid, ref, document in stored if known or _is_foreign(kind, ref, document)}
         if custom:
-            _refuse_collision(tx, name)
+            _check_no_collision(tx, name)
             count = sum(_rename(tx, uid, ref) for uid, ref in custom.items())
             _rename_changes(tx, name, custom)
             log.warning(
-                "a custom kind has the name of a new built-in kind",
+                "a custom kind has the same name as a new built-in kind",
                 kind=name,
                 stored=registry.stored_name(name),
                 resources=count,
@@ -59,7 +59,7 @@ def rename_shadowing_kinds(tx: Tx) -> None:
 
 
 def _stored_resources(tx: Tx, kind: str) -> Iterator[tuple[str, Ref, Document]]:
-    """The uid, name and document of each resource, and of each deleted one that is still in the log of changes."""
+    """Yield the UID, ref and document of each resource, including deleted ones that are still in the change log."""
     changes, resources = tables.changes, tables.resources
     for row in tx.execute(select(changes).where(changes.c.kind == kind, changes.c.type == "DELETED")).all():
         yield row.uid, Ref(kind, row.name, row.project), document_in_log(tx, row.document)
@@ -70,33 +70,35 @@ def _stored_resources(tx: Tx, kind: str) -> Iterator[tuple[str, Ref, Document]]:
 
 
 def _is_foreign(kind: Kind, ref: Ref, document: Document) -> bool:
-    """Whether the built-in kind cannot have stored this resource."""
+    """Return True if this resource cannot be of the built-in kind."""
     if ref.project and not kind.namespaced:
         return True
     return _has_other_fields(kind.spec, document.get("spec")) or _has_other_fields(kind.status, document.get("status"))
 
 
 def _has_other_fields(model: type[BaseModel], value: Document | None) -> bool:
-    """Invalid values do not count: a later release may be stricter about those of its own kinds."""
+    """Check for missing or unknown fields. Invalid values are ignored, because a later release may be stricter."""
     try:
         model.model_validate(value or {})
     except ValidationError as error:
-        return any(one["type"] in ("missing", "extra_forbidden") and len(one["loc"]) == 1 for one in error.errors())
+        return any(
+            problem["type"] in ("missing", "extra_forbidden") and len(problem["loc"]) == 1 for problem in error.errors()
+        )
     return False
 
 
-def _refuse_collision(tx: Tx, kind: str) -> None:
+def _check_no_collision(tx: Tx, kind: str) -> None:
     stored = registry.stored_name(kind)
     if tx.execute(select(tables.resources.c.uid).where(tables.resources.c.kind == stored).limit(1)).first():
         raise Refused(
-            f"cannot store the custom kind {kind}, whose name is now built in, as {stored}: "
-            "that kind has resources too. Go back to the previous version, move the resources of one of the two to a "
+            f"cannot rename the custom kind {kind}, whose name is now built in, to {stored}: "
+            "that kind also has resources. Roll back to the previous version, move the resources of either kind to a "
             "new kind, and upgrade again"
         )
 
 
 def _rename(tx: Tx, uid: str, ref: Ref) -> bool:
-    """Returns whether the resource still exists."""
+    """Change a resource's kind in all tables, and return True if the resource still exists."""
     stored = registry.stored_name(ref.kind)
     exists = tx.execute(select(tables.resources.c.uid).where(tables.resources.c.uid == uid)).first() is not None
     for column in KIND_COLUMNS:

@@ -1,1 +1,1 @@
-"""The parts of resources that callers write: labels, the owners of fields, and earlier specs."""
+"""Storage for the user-written parts of resources: field ownership, spec history and large texts."""

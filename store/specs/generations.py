@@ -1,4 +1,4 @@
-"""Earlier specs of the resources that people write: who wrote them, whether they became ready, and who undid them."""
+"""Spec history for user-written resources: who wrote each spec, whether it became ready, and who undid it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import managed_fields
 
 KEPT = 10
-"""Generations of one resource, with the present one."""
+"""Generations retained per resource, including the current one."""
 MAX_PINS_PER_ENTRY = KEPT
 KEPT_DELETED_SECONDS = 86_400.0
 OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
@@ -36,8 +36,10 @@ AnyResource = Resource[Any, Any]
 
 @dataclass(frozen=True)
 class Generation:
-    """`owners` are the rows of `applied` with this spec, by manager. `repeats` is the generation with the same spec
-    that an undo went back to. `problem` says why the generation was not ready when the next one replaced it.
+    """One recorded version of a resource's spec.
+
+    `owners` holds this spec's `applied` rows, by manager. `repeats` is the generation whose spec an undo restored.
+    `problem` explains why the generation was not ready when the next one replaced it.
     """
 
     number: int
@@ -51,7 +53,7 @@ class Generation:
     undone_by: str | None
     undone_at: float | None
     images: tuple[ImagePin, ...] = ()
-    """Newest first. A change of a template gives an entry another version within the same generation."""
+    """Newest first. A template change can give an entry a new image version within the same generation."""
 
 
 class Deleted(NamedTuple):
@@ -120,7 +122,7 @@ _forget_deleted = prepared(delete(deleted_table).where(*_of_name))
 
 
 def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -> None:
-    """Record the present generation, which a person wrote."""
+    """Record the current generation, as written by a user."""
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
@@ -130,9 +132,9 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None) -
 
 
 def close(tx: Tx, old: AnyResource) -> None:
-    """Record how a generation fared, and the owners of its fields, before either changes.
+    """Record a generation's outcome and field owners, before either changes.
 
-    Its spec is recorded too if the server wrote it, or a version of rmctl that did not record any.
+    Also records its spec if that is missing, because the server or an older release of rmctl wrote it.
     """
     if old.ref.kind in WITHOUT_HISTORY:
         return
@@ -150,17 +152,17 @@ def close(tx: Tx, old: AnyResource) -> None:
 
 
 def problem(resource: AnyResource) -> str:
-    """Why the resource is not ready with its present spec; empty if it is, or if that is not known."""
+    """Return why the resource is not ready with its current spec, or "" if it is ready or the reason is unknown."""
     for name, bad in (("Stalled", "True"), ("Ready", "False")):
-        found = conditions.find(resource.status.conditions, name)
-        current = found is not None and found.observed_generation == resource.generation
-        if found is not None and current and found.status == bad and found.reason != "Deleting":
-            return found.message
+        condition = conditions.find(resource.status.conditions, name)
+        current = condition is not None and condition.observed_generation == resource.generation
+        if condition is not None and current and condition.status == bad and condition.reason != "Deleting":
+            return condition.message
     return ""
 
 
 def note_status(tx: Tx, old: AnyResource, new: AnyResource) -> None:
-    """Record since when a generation was ready, once its condition no longer says so."""
+    """When a generation stops being ready, record when it had become ready, since the condition no longer shows it."""
     if old.ref.kind not in WITHOUT_HISTORY and ready_since(old) is not None and ready_since(new) is None:
         close(tx, old)
 
@@ -182,7 +184,7 @@ def record_images(tx: Tx, old: AnyResource, owner: AnyResource) -> None:
 
 
 def pinned_images(tx: Tx, uid: str, preferred: int | None) -> tuple[ImagePin, ...]:
-    """The recorded digests of all generations: first those of the `preferred` one, then from newest to oldest."""
+    """Return the recorded digests of all generations: the `preferred` generation first, then newest to oldest."""
     rows = sorted(tx.execute(_images, {"u": uid}), key=lambda row: row.generation != preferred)
     return tuple(pin for row in rows for pin in _pins(row.images))
 
@@ -192,10 +194,12 @@ def _pins(text: str | None) -> tuple[ImagePin, ...]:
 
 
 def ready_since(resource: AnyResource) -> float | None:
-    """Since when the resource is ready with its present spec; None if it is not."""
-    found = conditions.find(resource.status.conditions, "Ready")
-    current = found is not None and found.status == "True" and found.observed_generation == resource.generation
-    return found.last_transition_time if found is not None and current else None
+    """Return when the resource became ready with its current spec, or None if it is not ready."""
+    condition = conditions.find(resource.status.conditions, "Ready")
+    current = (
+        condition is not None and condition.status == "True" and condition.observed_generation == resource.generation
+    )
+    return condition.last_transition_time if condition is not None and current else None
 
 
 def _row(resource: AnyResource) -> dict[str, Any]:
@@ -204,19 +208,19 @@ def _row(resource: AnyResource) -> dict[str, Any]:
 
 
 def of(tx: Tx, uid: str) -> tuple[Generation, ...]:
-    """The recorded generations of a resource, newest first."""
+    """Return a resource's recorded generations, newest first."""
     return tuple(_read(tx.execute(_of_uid, {"u": uid})))
 
 
 def list_undone(tx: Tx, resource: AnyResource) -> tuple[Generation, ...]:
-    """The generations that were undone, and whose spec no later one repeats. Unordered."""
+    """Return the undone generations whose spec has not been applied again since, in no particular order."""
     if resource.ref.kind in WITHOUT_HISTORY or resource.generation == 1:
         return ()
     return tuple(_read(tx.execute(_undone, {"u": resource.uid})))
 
 
 def origin(tx: Tx, resource: AnyResource) -> Origin:
-    """How the current generation was written. A first generation is neither guarded nor an undo, and needs no read."""
+    """Return how the current generation was written. Generation 1 is never guarded or an undo, so it skips the read."""
     values = {"u": resource.uid, "g": resource.generation}
     row = tx.execute(_origin, values).first() if resource.generation > 1 else None
     if row is None:
@@ -243,12 +247,12 @@ def _read(rows: Any) -> Iterator[Generation]:
 
 
 def mark_undone(tx: Tx, uid: str, target: int, by: str) -> None:
-    """Mark all generations after `target`, before the one that repeats it is recorded."""
+    """Mark all generations after `target` as undone. Call this before recording the generation that restores it."""
     tx.write(_undo_newer, {"b_uid": uid, "b_target": target, "undone_by": by, "undone_at": tx.now})
 
 
 def keep_deleted(tx: Tx, resource: AnyResource) -> None:
-    """Keep the generations of a resource that is being removed, and forget those of an older one of this name."""
+    """Retain the history of a resource that is being removed, replacing that of any earlier resource with its name."""
     ref = resource.ref
     if (
         ref.kind in NOT_RESTORED
@@ -277,21 +281,21 @@ def keep_deleted(tx: Tx, resource: AnyResource) -> None:
 
 
 def find_deleted(tx: Tx, ref: Ref) -> Deleted | None:
-    """The newest resource of this name that was deleted within the last day."""
+    """Return the most recently deleted resource with this name, if it was deleted within the last day."""
     row = tx.execute(_find_deleted, _name(ref)).first()
     if row is None or row.at <= tx.now - KEPT_DELETED_SECONDS:
         return None
     return Deleted(row.uid, row.generation, json.loads(row.labels), json.loads(row.annotations), row.at)
 
 
-def adopt(tx: Tx, ref: Ref, before: str, now: str) -> None:
-    """Give the generations of a deleted resource to the one that restores it."""
-    tx.write(_rename, {"b_uid": before, "uid": now})
+def adopt(tx: Tx, ref: Ref, old_uid: str, new_uid: str) -> None:
+    """Transfer a deleted resource's history to the resource that restores it."""
+    tx.write(_rename, {"b_uid": old_uid, "uid": new_uid})
     tx.write(_forget_deleted, _name(ref))
 
 
 def drop_deleted(tx: Tx, most: int) -> int:
-    """Forget resources that were deleted more than a day ago: `most` at a time. Returns their number."""
+    """Purge up to `limit` resources that were deleted more than a day ago, and return the number purged."""
     old = select(deleted_table.c.uid).where(deleted_table.c.at <= tx.now - KEPT_DELETED_SECONDS).limit(most)
     uids = list(tx.execute(old).scalars())
     if uids:

@@ -1,4 +1,4 @@
-"""The fields that each field manager holds, and its last applied document: the base of a three-way merge."""
+"""The fields that each field manager owns, and its last applied document, which is the base of a three-way merge."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.db.tables import applied as table
 from rmctl.store.db.transaction import Tx
 
 WHOLE = "\x01"
-"""Prefix of a manager's name in rows with its whole last apply. Names of managers cannot contain it."""
+"""Prefixes the manager's name in the row that holds its full last apply. Manager names cannot contain it."""
 
 _find = prepared(
     select(table.c.document).where(table.c.uid == bindparam("u"), table.c.manager == bindparam("m")),
@@ -45,13 +45,13 @@ def put(tx: Tx, uid: str, manager: str, document: Document) -> None:
 
 
 def put_texts(tx: Tx, uid: str, rows: Mapping[str, str]) -> None:
-    """Store documents that are canonical JSON already, by manager."""
+    """Store one document per manager. The documents must already be canonical JSON."""
     for manager, text in rows.items():
         tx.defer(_upsert, {"uid": uid, "manager": manager, "document": text, "at": tx.now})
 
 
 def texts(tx: Tx, uid: str) -> dict[str, str]:
-    """The rows of `everything`, not yet parsed."""
+    """Return the same rows as `everything`, as unparsed JSON."""
     return dict(sorted(tx.execute(_all, {"u": uid})))
 
 
@@ -60,7 +60,7 @@ def expect_texts(expected: ReadSet, uid: str) -> None:
 
 
 def managers(tx: Tx, uid: str) -> dict[str, Document]:
-    """The fields that each manager holds, by manager."""
+    """Return the fields that each manager owns."""
     return parse_managers(texts(tx, uid))
 
 
@@ -69,11 +69,11 @@ def parse_managers(rows: Mapping[str, str]) -> dict[str, Document]:
 
 
 def parse_last_applied(rows: Mapping[str, str], manager: str) -> Document:
-    """The whole document of a manager's last apply, even if others have changed it since. Empty if it never applied."""
+    """Return a manager's full last applied document, regardless of later changes. Empty if it has never applied."""
     document: Document = json.loads(rows.get(WHOLE + manager, "{}"))
     return document
 
 
 def everything(tx: Tx, uid: str) -> dict[str, Document]:
-    """The documents of all rows: those of `managers`, and with the prefix WHOLE each manager's last apply."""
+    """Return all rows: each manager's owned fields, and its last applied document under a prefixed name."""
     return {manager: json.loads(text) for manager, text in texts(tx, uid).items()}

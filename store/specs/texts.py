@@ -1,6 +1,6 @@
-"""Long texts, each stored once: the files of jobs, and large specs in the log of changes.
+"""Content-addressed storage for long texts: job files, and large specs in the change log.
 
-Others hold their digests. Each write of a status adds the whole resource to that log, and jobs are written often.
+Other tables refer to them by digest. Every status write logs the whole resource, and jobs are written frequently.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from rmctl.store.db.tables import texts as table
 from rmctl.store.db.transaction import Tx
 
 REFERENCE = '{"$text":"%s"}'
-"""Stands for a large spec in the log of changes."""
+"""The placeholder for a large spec in the change log."""
 IN_LOG = '"spec":{"$text":"'
 DIGEST_FIELD = re.compile(r'"digest": ?"([^"]*)"')
 LARGE = 8192
-"""Characters of a spec that is stored apart."""
+"""Specs longer than this many characters are stored separately."""
 KEPT_SECONDS = 3600.0
-"""A text is kept for so long after it was last given to a job."""
+"""How long a text is retained after it was last assigned to a job."""
 _put = insert(table)
 _insert = prepared(
     _put.on_conflict_do_update(index_elements=["digest"], set_={"at": _put.excluded.at}),
@@ -34,18 +34,18 @@ _find = prepared(select(table.c.text).where(table.c.digest == bindparam("d")))
 
 
 def put(tx: Tx, texts: Mapping[str, str]) -> None:
-    """Store texts by digest, before a job is written that names them."""
+    """Store texts by digest. Call this before writing a job that refers to them."""
     for digest, text in texts.items():
         tx.write(_insert, {"digest": digest, "text": text, "at": tx.now})
 
 
 def find(tx: Tx, digest: str) -> str | None:
-    found: str | None = tx.execute(_find, {"d": digest}).scalar_one_or_none()
-    return found
+    text: str | None = tx.execute(_find, {"d": digest}).scalar_one_or_none()
+    return text
 
 
 def shortened(tx: Tx, spec: str) -> str:
-    """The canonical JSON of a spec for the log of changes: a large one is stored once, and named by its digest."""
+    """Return a spec's JSON for the change log. A large spec is stored once, and replaced by a reference to it."""
     if len(spec) <= LARGE:
         return spec
     digest = digest_of(spec)
@@ -54,7 +54,7 @@ def shortened(tx: Tx, spec: str) -> str:
 
 
 def document_in_log(tx: Tx, text: str) -> Document:
-    """The document of a revision, with its whole spec."""
+    """Parse a change log document, resolving any reference to a large spec."""
     document: Document = json.loads(text)
     digest = _digest_of_spec(document) if IN_LOG in text else None
     spec = None if digest is None else find(tx, digest)
@@ -70,7 +70,7 @@ def _digest_of_spec(document: Document) -> str | None:
 
 
 def unused(tx: Tx) -> Sequence[str]:
-    """The digests of old texts that no spec, open effect or revision mentions."""
+    """Return the digests of old texts that no spec, open effect or revision refers to."""
     old = set(tx.execute(select(table.c.digest).where(table.c.at < tx.now - KEPT_SECONDS)).scalars())
     if not old:
         return ()
@@ -86,5 +86,5 @@ def unused(tx: Tx) -> Sequence[str]:
 
 
 def drop(tx: Tx, digests: Sequence[str]) -> None:
-    """Delete texts, except for those that a job was given since they were found to be unused."""
+    """Delete texts, except those that were assigned to a job after `unused` returned them."""
     tx.write(delete(table).where(table.c.digest.in_(digests), table.c.at < tx.now - KEPT_SECONDS))

@@ -1,4 +1,4 @@
-"""Undo guards: changes that the server watches, and undoes if they fail."""
+"""Undo guards, which let the server watch a change and undo it if it fails."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store.db.tables import undo_guards as table
 from rmctl.store.db.transaction import Tx
 
 RETENTION_SECONDS = 86_400.0
-"""How long a client can still read the outcome."""
+"""How long the outcome remains available to clients."""
 
 
 class Member(Frozen):
@@ -34,22 +34,22 @@ class Outcome(Frozen):
     culprit: str = ""
     """The resource that failed, as KIND/NAME."""
     refusal: str = ""
-    """Why nothing was undone, or could be."""
+    """Why the change was not undone, or could not be."""
     items: tuple[Document, ...] = ()
     """The result of the undo for each resource."""
 
 
 class Guard(Frozen):
-    """With a timeout it guards an `apply --undo-on-failure`; without, one rollout with `onFailure: undo`."""
+    """Guards an `apply --undo-on-failure` if it has a timeout, and otherwise a rollout with `onFailure: undo`."""
 
     id: str
     by: str
     projects: tuple[str, ...] | None = None
-    """The projects that its author is limited to. The undo may do no more than its author could."""
+    """The projects that the author is limited to. The undo has no more permissions than the author."""
     members: tuple[Member, ...]
     timeout_seconds: float | None = None
     deadline: float | None = None
-    """Moves forward by the length of each suspension when that ends."""
+    """Extended by the length of each suspension when the suspension ends."""
     suspended_at: float | None = None
     outcome: Outcome | None = None
 
@@ -67,7 +67,7 @@ _mark = prepared(
 
 
 def create(tx: Tx, guard: Guard) -> None:
-    """The generations of its members must already be recorded."""
+    """Store a new guard. Its members' generations must already be recorded."""
     tx.write(_insert, {"id": guard.id, "document": _text(guard)})
     for member in guard.members:
         if member.changed and guard.timeout_seconds is not None:
