@@ -22,7 +22,7 @@ class InstanceType(NamedTuple):
 
 
 class Rental(NamedTuple):
-    """One instance, from its launch to its termination, in seconds."""
+    """An instance's billable lifetime. Times are in seconds."""
 
     type: InstanceType
     launched_at: float
@@ -37,12 +37,12 @@ TYPES = tuple(
 
 
 def bill(rentals: Iterable[Rental]) -> float:
-    """In dollars, billed by the second."""
+    """Return the total cost in dollars, with per-second billing."""
     return sum(rental.type.price_per_hour * (rental.terminated_at - rental.launched_at) / HOUR for rental in rentals)
 
 
 def lower_bound(jobs: Sequence[Job], types: Sequence[InstanceType]) -> float:
-    """The cost in dollars if jobs started immediately, on fractions of instances that match their total demand."""
+    """Return the cost in dollars if jobs started immediately on fractional instances that exactly match demand."""
     starts = [(job.submitted_at, job.vcpu, job.memory_mib) for job in jobs]
     ends = [(job.submitted_at + job.seconds, -job.vcpu, -job.memory_mib) for job in jobs]
     dollars = vcpu = memory_mib = 0.0
@@ -54,7 +54,7 @@ def lower_bound(jobs: Sequence[Job], types: Sequence[InstanceType]) -> float:
 
 
 def lowest_hourly_price(vcpu: float, memory_mib: float, types: Sequence[InstanceType]) -> float:
-    """The price of the cheapest mix of fractional instances that covers a demand.
+    """Return the price of the cheapest mix of fractional instances that covers a demand.
 
     This is a linear program with two constraints, so an optimum uses one type, or two that match the demand exactly.
     """

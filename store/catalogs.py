@@ -17,7 +17,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import CatalogChanged
 
 RETAINED_REVISIONS = 168
-"""Per tier: a week of spot prices that change with every refresh."""
+"""Revisions retained per tier: enough for a week of spot prices that change on every refresh."""
 NOT_IN_DOCUMENT = frozenset({"revision", "refreshed_at", "awaits"})
 
 _of_pool = table.c.pool == bindparam("b_pool")

@@ -30,11 +30,13 @@ class AlreadyExists(StoreError):
 class Conflict(StoreError):
     """The resource has changed since it was read. Read it again and retry."""
 
-    def __init__(self, ref: Ref, expected: int, found: int) -> None:
-        super().__init__(f"{ref} has changed since you read it (have {expected}, now {found}): read it again and retry")
+    def __init__(self, ref: Ref, expected: int, actual: int) -> None:
+        super().__init__(
+            f"{ref} has changed since you read it (have {expected}, now {actual}): read it again and retry"
+        )
         self.ref = ref
         self.expected = expected
-        self.found = found
+        self.found = actual
 
 
 class SlotTaken(Conflict):
@@ -116,12 +118,13 @@ class Owned(Refused):
 class Newer(Refused):
     """The database was written by a newer release."""
 
-    def __init__(self, found: str, known: str, backup: Path | None = None) -> None:
+    def __init__(self, schema: str, known: str, backup: Path | None = None) -> None:
         instead = f", or restore {backup}, which was taken before the upgrade" if backup else ""
         super().__init__(
-            f"the database has schema {found}, but this release only supports up to {known}: use a newer rmctl{instead}"
+            f"the database has schema {schema}, but this release only supports up to {known}: "
+            f"use a newer rmctl{instead}"
         )
-        self.found = found
+        self.found = schema
         self.known = known
 
 

@@ -18,7 +18,7 @@ from rmctl.store.errors import StreamMoved
 from rmctl.store.notifications import StreamOwned
 
 SILENT_SECONDS = 30.0
-"""After this long without a heartbeat, any Hello is accepted: restoring a VM snapshot resets a machine's uptime."""
+"""The heartbeat timeout after which any Hello is accepted, because restoring a VM snapshot rolls back the uptime."""
 _server = prepared(select(table.c.server).where(table.c.node == bindparam("n")))
 _find = prepared(
     select(table, node_facts.c.boot_id, node_facts.c.last_heartbeat)

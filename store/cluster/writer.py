@@ -29,7 +29,7 @@ from rmctl.store.environment import Environment
 from rmctl.store.errors import Failed, OutOfStep, TransactionLost
 
 BEHIND_SECONDS = 2.0
-"""After this long without a transaction, a server catches up before taking the lock, since catching up may be slow."""
+"""The idle time after which a server catches up before taking the lock, because catching up may be slow."""
 RECONNECT_SECONDS = 0.25
 
 

@@ -31,7 +31,7 @@ from rmctl.store.errors import Failed, RunAgain, StoreError, TransactionLost, Wr
 T = TypeVar("T")
 MAX_BATCH = 256
 CROWD = 4
-"""After a batch with at least this many callers, the writer briefly waits for their next writes."""
+"""The minimum number of callers in a batch for the writer to wait briefly for their next writes."""
 LINGER_SECONDS = 0.001
 Listener = Callable[[Sequence[object]], None]
 

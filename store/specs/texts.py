@@ -23,7 +23,7 @@ REFERENCE = '{"$text":"%s"}'
 IN_LOG = '"spec":{"$text":"'
 DIGEST_FIELD = re.compile(r'"digest": ?"([^"]*)"')
 LARGE = 8192
-"""Specs longer than this many characters are stored separately."""
+"""The maximum length, in characters, of a spec that is stored inline."""
 KEPT_SECONDS = 3600.0
 """How long a text is retained after it was last assigned to a job."""
 _put = insert(table)

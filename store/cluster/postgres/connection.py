@@ -18,7 +18,7 @@ from rmctl.store.cluster.writer import SharedConnection
 
 CHANNEL = "rmctl"
 STALLED_SECONDS = 5
-"""If the lock holder is idle for this long while another server is waiting, its transaction is terminated."""
+"""The idle timeout after which the lock holder's transaction is terminated, if another server is waiting."""
 TAKE_LOCK = f"""
 {WRITE}; SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = {{milliseconds}};
 SELECT extract(epoch FROM clock_timestamp())::float8 FROM pg_advisory_xact_lock({LOCK})
