@@ -1,1 +1,1 @@
-"""rmctl on the command line: one verb a module, loaded when it is called."""
+"""The rmctl command line. A command's module is imported only when the command runs."""

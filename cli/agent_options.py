@@ -1,4 +1,4 @@
-"""Checks the options of `rmctl agent`, which `rmctl node join` writes into a command for another machine."""
+"""Validation of the `rmctl agent` options, shared with `rmctl node join`, which prints an agent command line."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def check_address(text: str) -> str:
     try:
         ipaddress.ip_address(text)
     except ValueError:
-        numeric = text.rstrip(".").rpartition(".")[2].isdecimal()  # an address with a typing error, such as 10.0.0.300
+        numeric = text.rstrip(".").rpartition(".")[2].isdecimal()  # a mistyped IP address, such as 10.0.0.300
         if numeric or len(text) > MAX_SUBDOMAIN or not HOST.fullmatch(text):
             raise UsageProblem(f'--address "{text}": expected an IP address or a host name') from None
     return text

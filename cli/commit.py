@@ -1,4 +1,4 @@
-"""The git commit that this code comes from.
+"""Identifies the git commit that this code was built from.
 
 The build hook runs this file before rmctl is installed, so it imports only the standard library.
 """
@@ -16,14 +16,14 @@ GIT_TIMEOUT_SECONDS = 5.0
 
 
 def find_commit(package: Path | None = None) -> str:
-    """The abbreviated commit, with `-dirty` if tracked files were modified. Empty if it is unknown.
+    """Return the abbreviated commit, with `-dirty` if tracked files were modified, or an empty string if unknown.
 
     `package` is the directory that contains `cli`: the root of a checkout, or an installed `rmctl`.
     """
     package = package or Path(__file__).resolve().parents[1]
     with suppress(OSError):
         return (package / COMMIT_FILE).read_text().strip()
-    # git would also search the parents, and find the repository of a project that has rmctl in its environment.
+    # Without this check, git would search parent directories and could find a project that merely depends on rmctl.
     return _describe_checkout(package) if (package / ".git").exists() else ""
 
 

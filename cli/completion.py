@@ -76,22 +76,22 @@ def completion(
 
 
 def complete(context: typer.Context, line: Annotated[str, typer.Argument()] = "") -> int:
-    """Print the completions of a command line, one per line. Exits 0 on any error."""
+    """Print the completions for a command line, one per line. Always exits 0."""
     session: Session = context.obj
     words = line.split()
     last = "" if line[-1:].isspace() or not words else words.pop()
     try:
-        found = list(_candidates(session, words[1:], last))
+        candidates = list(_candidates(session, words[1:], last))
     except (CliError, OSError):
-        found = []
-    for word in sorted(dict.fromkeys(found)):
+        candidates = []
+    for word in sorted(dict.fromkeys(candidates)):
         if word.startswith(last):
             out(safe(word))
     return 0
 
 
 def _candidates(session: Session, words: Sequence[str], last: str) -> Iterator[str]:
-    """`words` are those before the last one, the command itself left out."""
+    """Yield candidates for `last`. `words` are the preceding arguments, without the program name."""
     field = {**LONG, **SHORT}.get(words[-1]) if words else None
     if field is not None:
         yield from _values(session, field)
@@ -105,16 +105,16 @@ def _candidates(session: Session, words: Sequence[str], last: str) -> Iterator[s
     if last.startswith("-"):
         yield from _flags(verb, words)
         return
-    given = [word for word in words[words.index(verb) + 1 :] if not word.startswith("-")]
+    positional = [word for word in words[words.index(verb) + 1 :] if not word.startswith("-")]
     if verb in TAKES_JOBS:
         yield from _names(session, JOB, bare=True)
     elif verb in TAKES_NODES:
         yield from _names(session, NODE, bare=True)
     elif verb in TAKES_KINDS:
-        yield from _resource_words(session, verb, given, last)
+        yield from _resource_words(session, verb, positional, last)
     elif verb == "explain":
         yield from _fields(last)
-    elif verb == "migration" and given:
+    elif verb == "migration" and positional:
         yield from _names(session, MIGRATION, bare=True)
         yield from _names(session, JOB, bare=True)
     else:
@@ -122,7 +122,7 @@ def _candidates(session: Session, words: Sequence[str], last: str) -> Iterator[s
 
 
 def _values(session: Session, field: str) -> Iterator[str]:
-    """Of a global option."""
+    """Yield the values of a global option."""
     if field == "output":
         yield from ("json", "yaml", "name", "wide", "jsonpath=")
     elif field == "project":
@@ -131,14 +131,14 @@ def _values(session: Session, field: str) -> Iterator[str]:
         yield from map(namespace, fetch_all(session, BUNDLE, project=ALL_PROJECTS).items)
 
 
-def _resource_words(session: Session, verb: str, given: Sequence[str], last: str) -> Iterator[str]:
-    """A kind first, then its names; KIND/NAME where the word has a slash in it."""
+def _resource_words(session: Session, verb: str, positional: Sequence[str], last: str) -> Iterator[str]:
+    """Complete a kind and then its resource names, or KIND/NAME if the argument contains a slash."""
     head, slash, _ = last.partition("/")
-    kind = find_kind(head if slash else given[0] if given else "")
+    kind = find_kind(head if slash else positional[0] if positional else "")
     if kind is not None:
         yield from _names(session, kind, bare=not slash)
         return
-    yield from (name for each in KINDS for name in (each.plural, f"{each.name}/"))
+    yield from (name for known in KINDS for name in (known.plural, f"{known.name}/"))
     if verb == "get":
         yield from (EVERYTHING[0], "effects", "queue", "runs")
     if verb in ("pause", "resume"):
@@ -154,7 +154,7 @@ def _names(session: Session, kind: KindName, *, bare: bool) -> Iterator[str]:
 
 
 def _fields(last: str) -> Iterator[str]:
-    """`bundle.`, `bundle.spec.jobs`: the fields of built-in kinds, step by step."""
+    """Complete the field paths of built-in kinds one segment at a time, as in `bundle.spec.jobs`."""
     word, *steps = last.split(".")
     if not steps:
         yield from (f"{kind.name}." for kind in KINDS)
@@ -165,11 +165,11 @@ def _fields(last: str) -> Iterator[str]:
     from rmctl.cli.client.models import built_in
     from rmctl.cli.commands.explain import opened
 
-    found = built_in()
-    schema = found.of(kind.name)
+    schemas = built_in()
+    schema = schemas.of(kind.name)
     for step in steps[:-1]:
-        schema = (opened(found, schema)[0].get("properties") or {}).get(step, {})
-    for name in opened(found, schema)[0].get("properties") or {}:
+        schema = (opened(schemas, schema)[0].get("properties") or {}).get(step, {})
+    for name in opened(schemas, schema)[0].get("properties") or {}:
         yield ".".join([word, *steps[:-1], name])
 
 
@@ -178,11 +178,11 @@ def _subcommands(verb: str) -> Iterator[str]:
 
 
 def _flags(verb: str, words: Sequence[str]) -> Iterator[str]:
-    found = _command(verb)
-    below = getattr(found, "commands", {})
+    command = _command(verb)
+    subcommands = getattr(command, "commands", {})
     for word in words[words.index(verb) + 1 :]:
-        found = below.get(word, found)
-    for parameter in found.params:
+        command = subcommands.get(word, command)
+    for parameter in command.params:
         yield from (name for name in parameter.opts if name.startswith("--"))
     if not VERBS[verb].own_flags:
         yield from LONG

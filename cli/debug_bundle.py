@@ -1,4 +1,4 @@
-"""`rmctl doctor --bundle`: writes diagnostic data without secrets to an archive."""
+"""`rmctl doctor --bundle`: writes an archive of diagnostic data, with secrets redacted."""
 
 from __future__ import annotations
 
@@ -27,37 +27,36 @@ ARGUMENTS = frozenset({"command", "exec"})
 MAX_EVENTS = 1000
 HIDDEN = "***"
 NAMES = re.compile("token|passw|secret|credential|api_?key|private_?key", re.IGNORECASE)
-"""Names of fields that may contain a secret."""
 
 
 def write(
     session: Session, file: Path, facts: Mapping[str, Any] | None, sections: Mapping[str, Sequence[Finding]]
 ) -> None:
-    """Write the archive. A part that the server does not return contains the error. Raises BadEnvironment."""
+    """Write the archive. If fetching a part fails, its file contains the error instead. Raises BadEnvironment."""
     if file.exists():
         raise UsageProblem(f"{file}: already exists")
-    findings = {name: [finding._asdict() for finding in found] for name, found in sections.items()}
+    findings = {name: [finding._asdict() for finding in section] for name, section in sections.items()}
     parts: dict[str, Any] = {"doctor.json": {"rmctl": VERSION, "facts": facts, **findings}}
     secrets: set[str] = set()
     if facts is not None:
         parts |= dict(_fetch_parts(session, secrets))
-    hide = mask(secrets)
+    mask_secrets = mask(secrets)
     try:
         handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         with os.fdopen(handle, "wb") as raw, tarfile.open(fileobj=raw, mode="w:gz") as archive:
             for name, content in parts.items():
-                _add(archive, name, hide(_text(content)))
+                _add(archive, name, mask_secrets(_text(content)))
     except OSError as error:
         raise BadEnvironment(f"{file}: {(error.strerror or str(error)).lower()}") from None
 
 
 def _fetch_parts(session: Session, secrets: set[str]) -> Iterator[tuple[str, Any]]:
-    """The content of each file. Secrets found in resources are added to `secrets`."""
+    """Yield each file's name and content. Secrets found in resources are added to `secrets`."""
     client = session.client
-    questions: dict[str, Callable[[], Any]] = {
+    fetchers: dict[str, Callable[[], Any]] = {
         "server.json": lambda: client.get(paths.SERVER),
         "resources.json": lambda: [
-            one for kind in served_kinds(session) for one in _fetch_resources(session, kind, secrets)
+            resource for kind in served_kinds(session) for resource in _fetch_resources(session, kind, secrets)
         ],
         "effects.json": lambda: client.get(paths.EFFECTS),
         "queue.json": lambda: client.get(paths.QUEUE),
@@ -65,33 +64,33 @@ def _fetch_parts(session: Session, secrets: set[str]) -> Iterator[tuple[str, Any
         "audit.json": lambda: client.get(paths.AUDIT),
         "metrics.txt": lambda: client.text(paths.METRICS),
     }
-    for name, question in questions.items():
+    for name, fetcher in fetchers.items():
         try:
-            found = question()
+            content = fetcher()
         except CliError as error:
-            found = {"error": error.message}
-        yield name, found if isinstance(found, str) else redacted(found)
+            content = {"error": error.message}
+        yield name, content if isinstance(content, str) else redacted(content)
 
 
 def _fetch_resources(session: Session, kind: KindName, secrets: set[str]) -> list[Any]:
-    """The resources of a kind; those of a custom kind without the fields that its models or names mark as secret."""
+    """Fetch a kind's resources. For custom kinds, redact the fields that their schema or name marks as secret."""
     items = fetch_all(session, kind).items
     if kind in KINDS or not items:
         return items
     try:
-        found = models(session, kind.name)[1]
+        schemas = models(session, kind.name)[1]
     except CliError:  # its definition is missing or fails
-        found = None
-    redactor = Redactor(kind.name, found)
-    shown = [redactor.redact(item) for item in items]
+        schemas = None
+    redactor = Redactor(kind.name, schemas)
+    redacted_items = [redactor.redact(item) for item in items]
     secrets |= redactor.secrets
-    return shown
+    return redacted_items
 
 
 def redacted(value: Any) -> Any:
-    """A value without the arguments of commands and the values of environments, parameters, annotations and files."""
+    """Redact command arguments, and the values of environment variables, parameters, annotations and files."""
     if isinstance(value, list):
-        return [redacted(one) for one in value]
+        return [redacted(item) for item in value]
     if not isinstance(value, dict):
         return value
     return {key: _redacted(key, inner) for key, inner in value.items()}
@@ -118,38 +117,39 @@ def _add(archive: tarfile.TarFile, name: str, text: str) -> None:
 
 
 class Redactor:
-    """Removes secrets from the resources of a custom kind. Without `models`, it removes the values of all fields."""
+    """Redacts secrets in the resources of a custom kind. Without schemas, it redacts the value of every field."""
 
     def __init__(self, kind: str, models: Models | None) -> None:
         self._kind = kind
         self._models = models
         self.secrets: set[str] = set()
-        """The removed texts, which may also occur elsewhere."""
+        """The redacted strings, which may also appear elsewhere in the bundle."""
 
     def redact(self, document: dict[str, Any]) -> dict[str, Any]:
-        """The resource with stars in place of secrets in spec and status."""
+        """Return the resource with the secrets in its spec and status replaced by asterisks."""
         parts = {part: self._part(part, document[part]) for part in ("spec", "status") if part in document}
         return document | parts
 
     def _part(self, part: str, value: Any) -> Any:
         reserved = {key: inner for key, inner in value.items() if part == "status" and key in RESERVED}
-        own = {key: inner for key, inner in value.items() if key not in reserved}
+        custom = {key: inner for key, inner in value.items() if key not in reserved}
         if self._models is None:
-            return _blanked(own) | reserved
-        return self._redact_value(self._models.schemas.get(f"{PREFIX}{self._kind}.{part}", {}), own) | reserved
+            return _blanked(custom) | reserved
+        return self._redact_value(self._models.schemas.get(f"{PREFIX}{self._kind}.{part}", {}), custom) | reserved
 
     def _redact_value(self, schema: Schema, value: Any) -> Any:
         assert self._models is not None
         schema = self._models.resolved(schema)
         if schema.get("format") == "password" or schema.get("writeOnly") is True:
             return self._redact_secret(value)
-        options = [one for word in ("anyOf", "oneOf") for one in schema.get(word, ())]
+        options = [variant for word in ("anyOf", "oneOf") for variant in schema.get(word, ())]
         match value:
             case dict() if not options:
-                fields = {_folded(name): one for name, one in schema.get("properties", {}).items()}
-                rest = schema.get("additionalProperties", schema.get("type") != "object")
+                fields = {_normalize_name(name): field for name, field in schema.get("properties", {}).items()}
+                fallback = schema.get("additionalProperties", schema.get("type") != "object")
                 return {
-                    key: self._redact_field(key, fields.get(_folded(key), rest), inner) for key, inner in value.items()
+                    key: self._redact_field(key, fields.get(_normalize_name(key), fallback), inner)
+                    for key, inner in value.items()
                 }
             case list() if not options:
                 items = schema.get("items", schema.get("type") != "array")
@@ -159,7 +159,7 @@ class Redactor:
         return value
 
     def _redact_field(self, key: str, schema: Schema | bool, value: Any) -> Any:
-        """`schema` may be a boolean, as in JSON Schema; False removes a value that the model does not describe."""
+        """`schema` may be a boolean, as in JSON Schema. False redacts a value that the model does not describe."""
         if NAMES.search(key):
             return self._redact_secret(value)
         if schema is False:
@@ -167,7 +167,7 @@ class Redactor:
         return self._redact_value({} if schema is True else schema, value)
 
     def _redact_secret(self, value: Any) -> Any:
-        self.secrets |= set(_texts(value))
+        self.secrets |= set(_strings(value))
         return _blanked(value)
 
 
@@ -183,16 +183,16 @@ def _blanked(value: Any) -> Any:
             return HIDDEN
 
 
-def _texts(value: Any) -> Iterator[str]:
+def _strings(value: Any) -> Iterator[str]:
     match value:
         case dict():
-            yield from (text for inner in value.values() for text in _texts(inner))
+            yield from (text for inner in value.values() for text in _strings(inner))
         case list():
-            yield from (text for inner in value for text in _texts(inner))
+            yield from (text for inner in value for text in _strings(inner))
         case str():
             yield value
 
 
-def _folded(name: str) -> str:
-    """The name of a field in the form that `snake_case` and `camelCase` share."""
+def _normalize_name(name: str) -> str:
+    """Normalize a field name so that its `snake_case` and `camelCase` forms are equal."""
     return name.replace("_", "").lower()

@@ -1,1 +1,1 @@
-"""The client side of the API."""
+"""The API client."""

@@ -1,4 +1,4 @@
-"""Addresses of servers, and the default data folder."""
+"""Server addresses and the default data directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HOST_PORT = r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][-A-Za-z0-9.]*):([0-9]{1,5})/?"
 
 
 class Address(NamedTuple):
-    """`scheme` is unix, http or https. For unix, `host` is the path of the socket."""
+    """A server address. `scheme` is unix, http or https; for unix, `host` is the socket path."""
 
     scheme: str
     host: str
@@ -31,7 +31,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str) -> Address:
-    """`unix:PATH`, an absolute path, `HOST:PORT` (plain on loopback, TLS elsewhere), `http://…`, `https://…`."""
+    """Parse `unix:PATH`, an absolute path, an HTTP(S) URL, or `HOST:PORT`, which implies TLS except on loopback."""
     if text.startswith(("unix:", "/")):
         path = text.removeprefix("unix:")
         if path.startswith("//"):
@@ -42,25 +42,25 @@ def parse_address(text: str) -> Address:
         if size > MAX_SOCKET_PATH_BYTES:
             raise UsageProblem(messages.SOCKET_PATH.format(size=size))
         return Address("unix", path)
-    scheme, divider, rest = text.partition("://")
-    if not divider:
+    scheme, separator, rest = text.partition("://")
+    if not separator:
         scheme, rest = "", text
-    found = re.fullmatch(HOST_PORT, rest, re.ASCII)
-    if found is None or scheme not in ("", "http", "https") or not 0 < int(found[2]) < 65536:
+    match = re.fullmatch(HOST_PORT, rest, re.ASCII)
+    if match is None or scheme not in ("", "http", "https") or not 0 < int(match[2]) < 65536:
         raise UsageProblem(messages.SERVER_ADDRESS.format(text=text))
-    host = found[1]
+    host = match[1]
     if not scheme:
         scheme = "http" if host in LOOPBACK or host.startswith("127.") else "https"
-    return Address(scheme, host, int(found[2]))
+    return Address(scheme, host, int(match[2]))
 
 
 def data_folder() -> Path:
-    """The default data folder: `RM_DATA`, else `rmctl` in the state folder of the user."""
-    named = os.environ.get("RM_DATA")
-    if named:
-        return Path(named)
-    state = os.environ.get("XDG_STATE_HOME")
-    return (Path(state) if state else Path.home() / ".local" / "state") / "rmctl"
+    """Return the default data directory: `RM_DATA` if set, otherwise `rmctl` under the user's state directory."""
+    override = os.environ.get("RM_DATA")
+    if override:
+        return Path(override)
+    state_home = os.environ.get("XDG_STATE_HOME")
+    return (Path(state_home) if state_home else Path.home() / ".local" / "state") / "rmctl"
 
 
 def default_address() -> Address:

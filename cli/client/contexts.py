@@ -1,4 +1,4 @@
-"""Contexts: named servers and their tokens, in a file that only its owner can read."""
+"""Contexts: named servers and their credentials, stored in a file that only its owner can read."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ ENVIRONMENT = {"token": "RMCTL_TOKEN", "authority": "RMCTL_AUTHORITY", "certific
 
 
 class Context(NamedTuple):
-    """A server, and the credentials for it if it is behind TCP.
+    """A server address and, for TCP connections, its credentials.
 
-    `certificate` is a file that includes the key, `authority` a file with the certificate of the CA. `RMCTL_TOKEN`,
-    `RMCTL_CERTIFICATE` and `RMCTL_AUTHORITY` override them.
+    `certificate` is the path of the client certificate and its key; `authority` is the path of the CA certificate.
+    `RMCTL_TOKEN`, `RMCTL_CERTIFICATE` and `RMCTL_AUTHORITY` override the corresponding fields.
     """
 
     server: str | None = None
@@ -29,16 +29,19 @@ class Context(NamedTuple):
 
 
 def contexts_file() -> Path:
-    """`RMCTL_CONFIG`, else `rmctl/config.toml` in the configuration folder."""
-    named = os.environ.get("RMCTL_CONFIG")
-    if named:
-        return Path(named)
-    folder = os.environ.get("XDG_CONFIG_HOME")
-    return (Path(folder) if folder else Path.home() / ".config") / "rmctl" / "config.toml"
+    """Return `RMCTL_CONFIG` if set, otherwise `rmctl/config.toml` under the user's configuration directory."""
+    override = os.environ.get("RMCTL_CONFIG")
+    if override:
+        return Path(override)
+    config_home = os.environ.get("XDG_CONFIG_HOME")
+    return (Path(config_home) if config_home else Path.home() / ".config") / "rmctl" / "config.toml"
 
 
 def find_context(name: str | None) -> Context:
-    """The named context, else the current one, else an empty one. Raises UsageProblem for a bad file."""
+    """Return the named context, falling back to the current context and then to an empty one.
+
+    Raises UsageProblem if the file is invalid or the context is not defined.
+    """
     path = contexts_file()
     try:
         with path.open("rb") as file:
@@ -49,16 +52,17 @@ def find_context(name: str | None) -> Context:
     except OSError as error:
         raise UsageProblem(messages.BAD_CONTEXTS.format(path=path, problem=error.strerror)) from None
     contexts = document.get("contexts", {})
-    wanted = name or document.get("current-context")
-    if wanted is None:
+    selected = name or document.get("current-context")
+    if selected is None:
         return Context()
-    entry = contexts.get(wanted) if isinstance(contexts, dict) else None
+    entry = contexts.get(selected) if isinstance(contexts, dict) else None
     if not isinstance(entry, dict):
-        raise UsageProblem(messages.NO_CONTEXT.format(path=path, name=wanted))
+        raise UsageProblem(messages.NO_CONTEXT.format(path=path, name=selected))
     fields = {key: entry.get(key) for key in Context._fields}
-    wrong = next((key for key, value in fields.items() if value is not None and not isinstance(value, str)), None)
-    if wrong is not None:
-        raise UsageProblem(messages.BAD_CONTEXTS.format(path=path, problem=f"contexts.{wanted}.{wrong}: expected text"))
+    invalid_key = next((key for key, value in fields.items() if value is not None and not isinstance(value, str)), None)
+    if invalid_key is not None:
+        problem = f"contexts.{selected}.{invalid_key}: expected a string"
+        raise UsageProblem(messages.BAD_CONTEXTS.format(path=path, problem=problem))
     if fields["token"] and mode & (stat.S_IRWXG | stat.S_IRWXO):
         from shlex import quote
 
@@ -86,7 +90,7 @@ def write_private(path: Path, text: str) -> None:
 
 
 def read_token(path: Path) -> str:
-    """The content of a token file. Raises BadEnvironment."""
+    """Read a token file. Raises BadEnvironment if it is unreadable."""
     try:
         return path.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:

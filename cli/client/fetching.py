@@ -1,4 +1,4 @@
-"""Objects, lists and summaries from the server."""
+"""Fetches resources, lists and summaries from the server."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from rmctl.cli.views.wire import Document, name, project_and_name, spec, status
 from rmctl.resources.names import JobKey, job_key
 
 RESERVATION_ORDER = 40
-"""Before bundles, which may run in them."""
+"""Reservations sort before bundles, which may run inside them."""
 BUNDLES_PER_SELECTOR = 64
-"""The server's limit on the values of one expression."""
+"""The server's limit on the number of values in one selector expression."""
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
 
 
 class Listed(NamedTuple):
-    """`revision` is the counter at the snapshot."""
+    """The items of a list response, and the store revision at which they were read."""
 
     items: list[Document]
     revision: str
 
 
 class TableClient(Client):
-    """Asks for tables, as kubectl does, where a plain client asks for objects."""
+    """A client that requests Table responses, as kubectl does, instead of full objects."""
 
     def _connect(self) -> HTTPConnection:
         connection = super()._connect()
@@ -52,14 +52,14 @@ def fetch(session: Session, target: Target) -> Document:
 
 
 def fetch_all(session: Session, kind: KindName, query: Mapping[str, str] | None = None, project: str = "") -> Listed:
-    """All resources of a kind in the project, with `kind` and `apiVersion` on each."""
-    answer = session.client.get(paths.collection(kind, project or session.project), query)
-    items = [{"apiVersion": "rmctl/v1", "kind": kind.name, **item} for item in answer.get("items", ())]
-    return Listed(items, str((answer.get("metadata") or {}).get("resourceVersion", "")))
+    """List the project's resources of a kind, filling in `kind` and `apiVersion` on each item."""
+    response = session.client.get(paths.collection(kind, project or session.project), query)
+    items = [{"apiVersion": "rmctl/v1", "kind": kind.name, **item} for item in response.get("items", ())]
+    return Listed(items, str((response.get("metadata") or {}).get("resourceVersion", "")))
 
 
 def select_targets(session: Session, kind: KindName, selector: str) -> list[Target]:
-    """The resources in the project that match a label selector, by name. Says so if there are none.
+    """Return the project's resources that match a label selector, sorted by name. Prints a notice if none match.
 
     Raises UsageProblem for an empty selector, which would match everything.
     """
@@ -70,7 +70,10 @@ def select_targets(session: Session, kind: KindName, selector: str) -> list[Targ
 
 
 def select_jobs(session: Session, selector: str) -> list[JobKey]:
-    """The jobs that match, or else those of the bundles that match, since jobs do not inherit a bundle's labels."""
+    """Return the jobs that match a selector or, if none do, the jobs of the bundles that match it.
+
+    The fallback is needed because jobs do not inherit their bundle's labels.
+    """
     items = _select(session, JOB, selector)
     if not items:
         bundles = [name(bundle) for bundle in _select(session, BUNDLE, selector)]
@@ -84,40 +87,42 @@ def select_jobs(session: Session, selector: str) -> list[JobKey]:
 
 def _select(session: Session, kind: KindName, selector: str) -> list[Document]:
     if not selector.strip():
-        raise UsageProblem("-l: the selector is empty; write one such as team=web")
+        raise UsageProblem("-l: the selector is empty; specify a selector such as team=web")
     return sorted(fetch_all(session, kind, {"labelSelector": selector}).items, key=project_and_name)
 
 
 def find_jobs(session: Session, words: Sequence[str], *, manual: bool) -> list[Target]:
-    """The jobs that `words` name. A bundle stands for its jobs, without `manual` for those that start by themselves.
+    """Resolve arguments to jobs. A bundle expands to its jobs; manually started jobs are included only if `manual`.
 
-    Raises UsageProblem if it has none, and ServerRefused for a bundle that does not exist.
+    Raises UsageProblem if a bundle has no such jobs, and ServerRefused if it does not exist.
     """
     if find_kind(words[0]) == JOB:
         return jobs(words)
-    found = []
+    resolved = []
     for word in words:
         bundle = bundle_named(word)
-        found += jobs([word]) if bundle is None else _jobs_of(session, bundle, manual=manual)
-    return found
+        resolved += jobs([word]) if bundle is None else _jobs_of(session, bundle, manual=manual)
+    return resolved
 
 
 def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
-    listed = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}).items
-    if not listed:
+    bundle_jobs = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}).items
+    if not bundle_jobs:
         if not status(fetch(session, Target(BUNDLE, bundle))).get("observedGeneration"):
-            waits = f"bundle/{bundle} has no jobs yet: it waits for its turn"
-            raise UsageProblem(waits, hint=f"rmctl reconcile bundle/{bundle}")
+            problem = f"bundle/{bundle} has no jobs yet: it is waiting to be reconciled"
+            raise UsageProblem(problem, hint=f"rmctl reconcile bundle/{bundle}")
         raise UsageProblem(f"bundle/{bundle} has no jobs")
-    found = [Target(JOB, name(job)) for job in listed if manual or spec(job).get("startMode") != "manual"]
-    if not found:
-        example = spec(listed[0]).get("jobName")
-        raise UsageProblem(f"the jobs of bundle/{bundle} have startMode manual; name one, such as {bundle}/{example}")
-    return found
+    selected = [Target(JOB, name(job)) for job in bundle_jobs if manual or spec(job).get("startMode") != "manual"]
+    if not selected:
+        example = spec(bundle_jobs[0]).get("jobName")
+        raise UsageProblem(
+            f"the jobs of bundle/{bundle} have startMode manual; specify a job by name, such as {bundle}/{example}"
+        )
+    return selected
 
 
 def table_client(session: Session) -> TableClient:
-    """For the server of the session, on a connection of its own."""
+    """Return a TableClient for the session's server, with a separate connection."""
     client = TableClient(session.client.address, session.client.access)
     client.printed_warnings = session.client.printed_warnings
     return client
@@ -126,23 +131,26 @@ def table_client(session: Session) -> TableClient:
 def fetch_summaries(
     session: Session, targets: Sequence[Target], query: Mapping[str, str], *, whole: bool = False
 ) -> list[Summary]:
-    """By target, then by project and name. `whole` documents cost more than their metadata. Raises ServerRefused."""
-    asked = {**query, "includeObject": "Object" if whole else "Metadata"}
-    found = []
+    """Fetch summaries, ordered by target, project and name. Raises ServerRefused.
+
+    With `whole`, each summary includes the full document, which is more expensive than metadata alone.
+    """
+    table_query = {**query, "includeObject": "Object" if whole else "Metadata"}
+    summaries = []
     with closing(table_client(session)) as client:
         for target in targets:
             project = target.project or session.project
             path = paths.item(target, project) if target.name else paths.collection(target.kind, project)
-            rows = read_table(client.get(path, asked), target.kind.name)
-            found += sorted(rows, key=lambda row: project_and_name(row.document))
+            rows = read_table(client.get(path, table_query), target.kind.name)
+            summaries += sorted(rows, key=lambda row: project_and_name(row.document))
         session.client.is_limited |= client.is_limited
-    return found
+    return summaries
 
 
 def served_kinds(session: Session) -> list[KindName]:
-    """The kinds of this server in the order of `get resources`; an older server has fewer than this client knows."""
-    return sorted(discovered(session.client), key=_place)
+    """Return the server's kinds in `get resources` order. An older server may serve fewer than this client supports."""
+    return sorted(discovered(session.client), key=_display_order)
 
 
-def _place(kind: KindName) -> tuple[int, str]:
+def _display_order(kind: KindName) -> tuple[int, str]:
     return (RESERVATION_ORDER if kind.name == RESERVATION.name else kind.order, kind.name)

@@ -1,4 +1,4 @@
-"""The HTTP client, over a unix socket or TCP, with only the standard library, since that is quick to import."""
+"""The HTTP client for Unix sockets and TCP. Uses only the standard library, which keeps startup fast."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rmctl.resources.version import VERSION
 Document = dict[str, Any]
 ANSWER_SECONDS = 60.0
 PATIENCE_SECONDS = 3600.0
-"""For a response that the server computes from the whole store."""
+"""Applies to responses that require a scan of the whole store."""
 PART_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
@@ -34,12 +34,12 @@ KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"
 MARK_HEADER = "Rmctl-Keepalive-Mark"
 NAME_MISMATCH = (62, 64)
-"""OpenSSL's codes for a trusted certificate that lacks the host name, or the IP address."""
-NAME_HINT = "add {host} to the setting `publicNames` of every server, or use a name that the certificate has"
+"""OpenSSL verification codes for a host name mismatch and an IP address mismatch."""
+NAME_HINT = "add {host} to the `publicNames` setting on every server, or use a name that the certificate covers"
 
 
 class Access(NamedTuple):
-    """Credentials for a server behind TCP. `authority` and `certificate` are files; the latter includes the key."""
+    """Credentials for a TCP connection. `authority` and `certificate` are paths; `certificate` includes the key."""
 
     token: str | None = None
     authority: str | None = None
@@ -47,7 +47,7 @@ class Access(NamedTuple):
 
 
 class UnixConnection(HTTPConnection):
-    """HTTP over a unix socket."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: str) -> None:
         super().__init__("rmctl")
@@ -64,19 +64,19 @@ class UnixConnection(HTTPConnection):
 
 
 class Client:
-    """A client of one server. Requests share a connection; each stream opens its own."""
+    """A client for one server. Requests share a connection; each stream opens its own."""
 
     def __init__(
         self, address: Address, access: Access = Access(), keepalive_seconds: float = KEEPALIVE_SECONDS
     ) -> None:
-        """Over TCP the server is asked to break any silence of `keepalive_seconds`, for the sake of load balancers."""
+        """Over TCP, request a keepalive after every `keepalive_seconds` of idle time, for load balancers."""
         self._keepalive_seconds = keepalive_seconds
         self.address = address
         self.access = access
-        self._kept: HTTPConnection | None = None
+        self._connection: HTTPConnection | None = None
         self.outcome = ""  # of the last write, such as `unchanged`
         self.is_limited = False
-        """Whether the server has said that the token is limited to projects."""
+        """True once the server has reported that the token is restricted to specific projects."""
         self.printed_warnings: set[str] = set()
         """Shared by the clients of one command, so that each warning is printed once."""
 
@@ -93,22 +93,22 @@ class Client:
         content_type: str = "application/json",
         patience: float = ANSWER_SECONDS,
     ) -> Document:
-        """The JSON response, for which the client waits `patience` seconds. Raises ServerRefused or Unreachable."""
+        """Send a request and return the JSON response. Raises ServerRefused or Unreachable."""
         response = self._request_on_shared(method, _target(path, query), body, content_type, patience)
         data = self._read_body(response)
-        found = self._parse_object(data)
+        document = self._parse_object(data)
         if response.status >= 400:
-            raise refusal(response.status, found)
-        if MARK_HEADER in response.headers and found.get("status") == "Failure":  # after the status line was sent
-            raise refusal(int(found["code"]), found)
-        return found
+            raise refusal(response.status, document)
+        if MARK_HEADER in response.headers and document.get("status") == "Failure":  # failed after the headers
+            raise refusal(int(document["code"]), document)
+        return document
 
     def text(self, path: str, query: Mapping[str, str] | None = None) -> str:
-        """A response in plain text."""
+        """Send a GET request and return the response body as text."""
         return self.text_and_headers(path, query)[0]
 
     def text_and_headers(self, path: str, query: Mapping[str, str] | None = None) -> tuple[str, Mapping[str, str]]:
-        """Like `text`, with the headers by their names in lower case."""
+        """Like `text`, but also return the response headers, keyed by lowercase name."""
         response = self._request_on_shared("GET", _target(path, query), None, "application/json")
         data = self._read_body(response)
         if response.status >= 400:
@@ -117,18 +117,18 @@ class Client:
         return data.decode("utf-8", "backslashreplace"), headers
 
     def download(self, path: str, file: BinaryIO) -> Mapping[str, str]:
-        """Send a POST request, write the response to a file, and return its headers by their names in lower case."""
+        """Send a POST request, write the response body to `file`, and return the headers, keyed by lowercase name."""
         response = self._request_on_shared("POST", path, {}, "application/json", PATIENCE_SECONDS)
         if response.status >= 400:
             raise refusal(response.status, self._parse_object(self._read_body(response)))
-        while part := self._read_body(response, PART_BYTES):
-            file.write(part)
+        while chunk := self._read_body(response, PART_BYTES):
+            file.write(chunk)
         return {name.lower(): text for name, text in response.headers.items()}
 
     def stream(
         self, path: str, query: Mapping[str, str], *, left: Callable[[], float | None] = lambda: None
     ) -> Generator[bytes, None, None]:
-        """As `stream_blocks`, line by line."""
+        """Like `stream_blocks`, but yield one line at a time."""
         with closing(self.stream_blocks(path, query, left=left)) as blocks:
             for block in blocks:
                 yield from BytesIO(block)
@@ -141,10 +141,10 @@ class Client:
         left: Callable[[], float | None] = lambda: None,
         headers: dict[str, str] | None = None,
     ) -> Generator[bytes, None, None]:
-        """A streamed response until the server ends it, in blocks of as many whole lines as have arrived.
+        """Stream a response until the server closes it. Each block holds all complete lines received so far.
 
-        `left` returns the seconds to wait for more. Raises TimeoutError after them, and Unreachable if the
-        connection is lost. `headers` gets those of the response, by their names in lower case.
+        `left` returns the read timeout in seconds. If `headers` is given, it is updated with the response headers,
+        keyed by lowercase name. Raises TimeoutError if a read times out, and Unreachable if the connection is lost.
         """
         connection = self._connect()
         try:
@@ -159,14 +159,14 @@ class Client:
             connection.close()
 
     def close(self) -> None:
-        if self._kept is not None:
-            self._kept.close()
-            self._kept = None
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
     def _read_blocks(
         self, connection: HTTPConnection, response: HTTPResponse, left: Callable[[], float | None]
     ) -> Generator[bytes, None, None]:
-        begun: list[bytes] = []
+        partial: list[bytes] = []
         mark = response.headers.get(MARK_HEADER)
         while True:
             if connection.sock is not None:
@@ -179,34 +179,34 @@ class Client:
                 raise self._connection_lost(error) from None
             if not data:
                 break
-            if mark and b"\n" in data:  # a keepalive ends with one, and may have begun in an earlier read
-                data = b"".join((*begun, data)).replace(f"{mark}\n".encode(), b"")
-                begun.clear()
+            if mark and b"\n" in data:  # a keepalive ends in a newline and may span reads
+                data = b"".join((*partial, data)).replace(f"{mark}\n".encode(), b"")
+                partial.clear()
             lines, newline, rest = data.rpartition(b"\n")
             if newline:
-                yield b"".join((*begun, lines, newline))
-                begun.clear()
-            begun.append(rest)
-        if any(begun):
-            yield b"".join(begun)
+                yield b"".join((*partial, lines, newline))
+                partial.clear()
+            partial.append(rest)
+        if any(partial):
+            yield b"".join(partial)
 
     def _request_on_shared(
-        self, method: str, target: str, body: object, content_type: str, patience: float = ANSWER_SECONDS
+        self, method: str, target: str, body: object, content_type: str, timeout_seconds: float = ANSWER_SECONDS
     ) -> HTTPResponse:
-        """Send a request on the shared connection. If the server has closed it, a GET is sent again on a new one."""
-        if patience > ANSWER_SECONDS:
+        """Send a request on the shared connection. If the server has closed it, retry a GET on a new connection."""
+        if timeout_seconds > ANSWER_SECONDS:
             self.close()
-        if self._kept is not None:
+        if self._connection is not None:
             try:
-                return self._request(self._kept, method, target, body, content_type)
-            except _Stale as error:
+                return self._request(self._connection, method, target, body, content_type)
+            except _ConnectionClosed as error:
                 self.close()
                 if method != "GET":
                     raise self._connection_lost(error) from None
-        self._kept = self._connect()
-        if self._kept.sock is not None:
-            self._kept.sock.settimeout(patience)
-        return self._request_on_new(self._kept, method, target, body, content_type)
+        self._connection = self._connect()
+        if self._connection.sock is not None:
+            self._connection.sock.settimeout(timeout_seconds)
+        return self._request_on_new(self._connection, method, target, body, content_type)
 
     def _request_on_new(
         self, connection: HTTPConnection, method: str, target: str, body: object, content_type: str
@@ -214,14 +214,14 @@ class Client:
         """Send the first request on a new connection."""
         try:
             return self._request(connection, method, target, body, content_type)
-        except _Stale as error:
+        except _ConnectionClosed as error:
             self.close()
             if self.address.scheme == "http" and self._expects_tls():
                 raise Unreachable(messages.NO_TLS.format(address=self.address)) from None
             raise self._connection_lost(error) from None
 
     def _expects_tls(self) -> bool:
-        """Whether the server accepts a TLS handshake. Nothing is sent, so the certificate is not verified."""
+        """Return True if the server accepts a TLS handshake. No data is sent, so the certificate is not verified."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -252,17 +252,19 @@ class Client:
             connection.connect()
         except ssl.SSLCertVerificationError as error:
             text = messages.NOT_TRUSTED.format(address=self.address, why=error.verify_message)
-            wrong_name = error.verify_code in NAME_MISMATCH
-            hint = NAME_HINT.format(host=host.strip("[]")) if wrong_name else messages.AUTHORITY_HINT
+            name_mismatch = error.verify_code in NAME_MISMATCH
+            hint = NAME_HINT.format(host=host.strip("[]")) if name_mismatch else messages.AUTHORITY_HINT
             raise Unreachable(text, hint=hint) from None
         except ssl.SSLError as error:
             text = messages.NOT_TLS.format(address=self.address) if "WRONG_VERSION" in str(error) else reason_of(error)
             raise Unreachable(text) from None
         except OSError as error:
-            why = messages.UNREACHABLE.format(address=self.address, why=reason_of(error))
-            starting = _starting_server(host) if scheme == "unix" else None
+            reason = messages.UNREACHABLE.format(address=self.address, why=reason_of(error))
+            starting_pid = _starting_server_pid(host) if scheme == "unix" else None
             hint = messages.START_HINT if self.address.is_local else ""
-            failure = Unreachable(why, hint=messages.STARTING_HINT.format(pid=starting) if starting else hint)
+            failure = Unreachable(
+                reason, hint=messages.STARTING_HINT.format(pid=starting_pid) if starting_pid else hint
+            )
             failure.errno = error.errno
             raise failure from None
         if connection.sock is not None:
@@ -294,10 +296,10 @@ class Client:
             connection.request(method, target, data, headers)
             response = connection.getresponse()
         except (RemoteDisconnected, BrokenPipeError, ConnectionResetError) as error:
-            raise _Stale(reason_of(error)) from None
+            raise _ConnectionClosed(reason_of(error)) from None
         except TimeoutError:
             raise Unreachable(
-                messages.UNREACHABLE.format(address=self.address, why=f"no answer within {ANSWER_SECONDS:g} s")
+                messages.UNREACHABLE.format(address=self.address, why=f"no response within {ANSWER_SECONDS:g} s")
             ) from None
         except HTTPException as error:
             raise self._not_http(error) from None
@@ -309,11 +311,11 @@ class Client:
     def _not_http(self, error: HTTPException) -> Unreachable:
         if TLS_RECORD in str(error):
             return Unreachable(messages.NO_TLS.format(address=self.address))
-        why = safe(str(error).strip())[:60] or type(error).__name__
-        return Unreachable(messages.NOT_RMCTL.format(address=self.address, why=f"the response is not HTTP ({why})"))
+        reason = safe(str(error).strip())[:60] or type(error).__name__
+        return Unreachable(messages.NOT_RMCTL.format(address=self.address, why=f"the response is not HTTP ({reason})"))
 
     def _check_headers(self, response: HTTPResponse) -> None:
-        """Print the new warnings of the server. Raises Unreachable for an incompatible version."""
+        """Print server warnings that have not been printed yet. Raises Unreachable on an incompatible version."""
         for text in response.headers.get_all("Warning") or ():
             if text not in self.printed_warnings:
                 self.printed_warnings.add(text)
@@ -321,7 +323,7 @@ class Client:
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.is_limited = "Rmctl-Limited" in response.headers
         server = response.headers.get(VERSION_HEADER)
-        if server is not None and _compatible_version(server) != _compatible_version(VERSION):
+        if server is not None and _major_version(server) != _major_version(VERSION):
             raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))
 
     def _read_body(self, response: HTTPResponse, max_bytes: int | None = None) -> bytes:
@@ -332,40 +334,40 @@ class Client:
 
     def _parse_object(self, data: bytes) -> Document:
         try:
-            found = json.loads(data or b"{}")
+            document = json.loads(data or b"{}")
         except ValueError:
-            found = None
-        if not isinstance(found, dict):
+            document = None
+        if not isinstance(document, dict):
             raise Unreachable(messages.NOT_RMCTL.format(address=self.address, why="the response is not a JSON object"))
-        return found
+        return document
 
 
-class _Stale(Unreachable):
-    """The server closed the connection before it answered. On a shared connection that is normal."""
+class _ConnectionClosed(Unreachable):
+    """The server closed the connection without responding. This is normal for a reused connection."""
 
 
 def _target(path: str, query: Mapping[str, str] | None) -> str:
     return f"{path}?{urlencode(query)}" if query else path
 
 
-def _compatible_version(version: str) -> str:
-    """The part of a version that client and server must share: the major version."""
+def _major_version(version: str) -> str:
+    """Return the major version, which must match between client and server."""
     return version.partition(".")[0]
 
 
 def refusal(code: int, status: dict[str, Any]) -> ServerRefused:
-    """The error in a Status object."""
+    """Convert a Status object to an exception."""
     details = status.get("details") or {}
     causes = [
         Cause(str(c.get("field") or ""), str(c.get("message") or ""), c.get("document"), c.get("reason", ""))
         for c in details.get("causes") or ()
     ]
-    message = str(status.get("message") or f"the server answered {code}")
+    message = str(status.get("message") or f"the server returned HTTP {code}")
     return ServerRefused(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
 
 
-def _starting_server(path: str) -> int | None:
-    """The pid of the server that has locked the folder of a socket, though it does not answer there yet."""
+def _starting_server_pid(path: str) -> int | None:
+    """Return the PID of a server that has locked the socket's directory but is not accepting connections yet."""
     lock = Path(path).with_name("lock")
     try:
         inode = lock.stat().st_ino
@@ -378,7 +380,7 @@ def _starting_server(path: str) -> int | None:
 
 def reason_of(error: Exception) -> str:
     if isinstance(error, TimeoutError):
-        return f"no answer within {CONNECT_SECONDS:g} s"
+        return f"no response within {CONNECT_SECONDS:g} s"
     if isinstance(error, socket.gaierror):
         return "no such host"
     if isinstance(error, OSError) and error.errno:

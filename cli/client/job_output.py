@@ -1,4 +1,4 @@
-"""The output of a job as the server streams it, with the places where some is missing."""
+"""Streams a job's output from the server and reports gaps in it."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from rmctl.cli.client.session import Session
 def stream_output(
     session: Session, path: str, query: Mapping[str, str], headers: dict[str, str]
 ) -> Generator[bytes | int, None, None]:
-    """Blocks of whole lines. A number stands for so many bytes that are missing there, 0 for an unknown number.
+    """Yield blocks of complete lines, and for each gap the number of missing bytes (0 if unknown).
 
-    The server marks such a place with a random word, which no job can print. Raises Unreachable.
+    The server marks gaps with a random token that a job cannot forge. Raises Unreachable.
     """
-    word = secrets.token_hex(16)
-    mark = f"{word} ".encode()
-    for block in session.client.stream_blocks(path, {**query, "gapMark": word}, headers=headers):
+    token = secrets.token_hex(16)
+    mark = f"{token} ".encode()
+    for block in session.client.stream_blocks(path, {**query, "gapMark": token}, headers=headers):
         for part in BytesIO(block) if mark in block else (block,):
-            text, found, count = part.partition(mark)
-            if not found:
+            text, separator, count = part.partition(mark)
+            if not separator:
                 yield part
             elif int(count):
-                yield len(text) + int(count)  # a line that was cut off is missing too
+                yield len(text) + int(count)  # the truncated line counts as missing too
             else:
                 yield 0

@@ -1,4 +1,4 @@
-"""Resolves a word on the command line to a kind, built in or discovered from the server."""
+"""Resolves a command-line argument to a built-in kind, or to a kind discovered from the server."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from rmctl.cli.client.http import Client
 
 TYPO = 0.7
-"""From this likeness on a word counts as a misspelt kind, and not as the name of a bundle."""
+"""Minimum similarity for an argument to be treated as a misspelled kind rather than a bundle name."""
 EVERYTHING = ("resources", "resource", "all")
 KINDS = BUILT_IN_KINDS
 POOL, NODE, DRAIN, MIGRATION = map(built_in_kind, ("pool", "node", "drain", "migration"))
@@ -21,13 +21,13 @@ BUNDLE, JOB, RESERVATION, TEMPLATE = map(built_in_kind, ("bundle", "job", "reser
 
 
 def find_kind(word: str, kinds: Iterable[KindName] = KINDS) -> KindName | None:
-    """The kind behind a singular, plural or short name, in any case."""
+    """Look up a kind by its singular, plural or short name, ignoring case."""
     lower = word.lower()
     return next((kind for kind in kinds if lower in (kind.name, kind.plural, *kind.short)), None)
 
 
 def kind_named(word: str, client: Client) -> KindName:
-    """Like `find_kind`, but the server's custom kinds count too, and shadow newer built-in ones. Raises UnknownKind."""
+    """Like `find_kind`, but include the server's custom kinds, which shadow newer built-ins. Raises UnknownKind."""
     built_in = find_kind(word)
     if built_in is not None and built_in.name in RESERVED_KINDS:
         return built_in
@@ -38,9 +38,9 @@ def kind_named(word: str, client: Client) -> KindName:
             raise
         return built_in
     custom = find_kind(word, (kind for kind in served if kind not in KINDS))
-    found = custom or built_in or find_kind(word.lower().removeprefix(BUILT_IN_PREFIX))
-    if found is not None:
-        return found
+    resolved = custom or built_in or find_kind(word.lower().removeprefix(BUILT_IN_PREFIX))
+    if resolved is not None:
+        return resolved
     from difflib import get_close_matches
 
     from rmctl.cli import equivalents
@@ -53,8 +53,11 @@ def kind_named(word: str, client: Client) -> KindName:
 
 
 def discovered(client: Client) -> list[KindName]:
-    """All kinds of the server by their stored names. A kind that shadows another has its names as short names."""
-    served = {kind.name: kind for kind in _listed(client)}
+    """Return the server's kinds under their stored names.
+
+    A custom kind that shadows a built-in kind gets the built-in kind's names as its short names.
+    """
+    served = {kind.name: kind for kind in _fetch_api_resources(client)}
     for kind in KINDS:
         custom = served.get(CUSTOM_PREFIX + kind.name)
         prefixed = BUILT_IN_PREFIX + kind.name
@@ -66,8 +69,8 @@ def discovered(client: Client) -> list[KindName]:
     return list(served.values())
 
 
-def _listed(client: Client) -> list[KindName]:
-    listed = client.get("/apis/rmctl/v1").get("resources", [])
+def _fetch_api_resources(client: Client) -> list[KindName]:
+    entries = client.get("/apis/rmctl/v1").get("resources", [])
     return [
         KindName(
             name=str(entry.get("singularName") or entry.get("kind") or entry["name"]),
@@ -75,6 +78,6 @@ def _listed(client: Client) -> list[KindName]:
             short=tuple(map(str, entry.get("shortNames", ()))),
             namespaced=bool(entry.get("namespaced", True)),
         )
-        for entry in listed
+        for entry in entries
         if "/" not in str(entry.get("name", "/"))
     ]

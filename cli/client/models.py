@@ -1,4 +1,4 @@
-"""The schemas of kinds: built-in ones from the OpenAPI document of this package, others from the server."""
+"""Kind schemas: from the bundled OpenAPI document for built-in kinds, and from the server for custom kinds."""
 
 from __future__ import annotations
 
@@ -15,43 +15,43 @@ PREFIX = "rmctl.v1."
 
 
 class Models(NamedTuple):
-    """Schemas by name, in the form of OpenAPI 3."""
+    """OpenAPI 3 schemas, keyed by name."""
 
     schemas: dict[str, Schema]
 
     def of(self, kind: str) -> Schema:
-        """Raises UsageProblem for a kind without a schema."""
-        found = self.schemas.get(PREFIX + kind)
-        if found is None:
+        """Return a kind's schema. Raises UsageProblem if it has none."""
+        schema = self.schemas.get(PREFIX + kind)
+        if schema is None:
             raise UsageProblem(f'no schema for "{kind}"')
-        return found
+        return schema
 
     def resolved(self, schema: Schema) -> Schema:
-        """The schema with its references and `allOf` replaced. Keys beside a reference take precedence."""
+        """Return the schema with `$ref` and `allOf` expanded. Keys next to a `$ref` take precedence."""
         while True:
-            found: Schema = {}
+            merged: Schema = {}
             for part in schema.get("allOf", ()):
-                found |= self.resolved(part)
+                merged |= self.resolved(part)
             if "$ref" in schema:
-                found |= self.schemas.get(str(schema["$ref"]).removeprefix(COMPONENT), {})
-            found |= {key: value for key, value in schema.items() if key not in ("$ref", "allOf")}
-            if "$ref" not in found and "allOf" not in found:
-                return found
-            schema = found
+                merged |= self.schemas.get(str(schema["$ref"]).removeprefix(COMPONENT), {})
+            merged |= {key: value for key, value in schema.items() if key not in ("$ref", "allOf")}
+            if "$ref" not in merged and "allOf" not in merged:
+                return merged
+            schema = merged
 
 
 def models(session: Session, word: str) -> tuple[KindName, Models]:
-    """A kind and the schemas. Only custom kinds need the server."""
+    """Resolve a kind and load its schemas. The server is contacted only for custom kinds."""
     kind = find_kind(word)
     if kind is not None:
         return kind, built_in()
     kind = session.kind(word)
-    found = session.client.get(PATH.format(kind=kind.name), {"project": session.project})
-    return kind, Models(found["components"]["schemas"])
+    response = session.client.get(PATH.format(kind=kind.name), {"project": session.project})
+    return kind, Models(response["components"]["schemas"])
 
 
 def built_in() -> Models:
-    """The schemas of the built-in kinds."""
+    """Return the schemas of the built-in kinds."""
     from rmctl.api.http.openapi.v3 import document
 
     return Models(document()["components"]["schemas"])

@@ -1,4 +1,4 @@
-"""Aborts all moves of a server that is about to stop."""
+"""Aborts in-progress migrations before the server stops."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ POLL_SECONDS = 0.1
 
 
 def abort_all(session: Session, reason: str, seconds: float = ABORT_SECONDS) -> tuple[int, int]:
-    """Abort each move that can be, and wait so long for that. Returns how many were aborted, and how many go on.
+    """Abort every abortable migration and wait up to `seconds`. Return the counts (aborted, still in progress).
 
-    The next server carries those that go on to their end.
+    Migrations that are still in progress complete when the server next starts.
     """
-    asked = [_target_of(one) for one in _under_way(session) if _can_be_aborted(one)]
-    for target in asked:
+    abortable = [_target_of(migration) for migration in _active_migrations(session) if _can_be_aborted(migration)]
+    for target in abortable:
         patch(session, target, {"abort": {"reason": reason}})
     deadline = time.monotonic() + seconds
-    left = _under_way(session)
-    while any(_target_of(one) in asked for one in left) and time.monotonic() < deadline:
+    remaining = _active_migrations(session)
+    while any(_target_of(migration) in abortable for migration in remaining) and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
-        left = _under_way(session)
-    return len(asked) - sum(_target_of(one) in asked for one in left), len(left)
+        remaining = _active_migrations(session)
+    return len(abortable) - sum(_target_of(migration) in abortable for migration in remaining), len(remaining)
 
 
-def _under_way(session: Session) -> list[Document]:
-    found = session.client.get(paths.collection(MIGRATION, ALL_PROJECTS))
-    return [one for one in found.get("items") or () if not status(one).get("outcome")]
+def _active_migrations(session: Session) -> list[Document]:
+    response = session.client.get(paths.collection(MIGRATION, ALL_PROJECTS))
+    return [migration for migration in response.get("items") or () if not status(migration).get("outcome")]
 
 
 def _target_of(migration: Document) -> Target:
@@ -42,5 +42,5 @@ def _target_of(migration: Document) -> Target:
 
 
 def _can_be_aborted(migration: Document) -> bool:
-    """Before the first pass over it, a migration has no conditions."""
+    """A migration has no conditions until its first reconcile."""
     return not status(migration).get("conditions") or holds(migration, "Abortable")

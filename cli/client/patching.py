@@ -1,4 +1,4 @@
-"""Merge patches of the verbs, under a field manager of their own, so that `rmctl apply` does not revert them."""
+"""Merge patches for imperative commands, under a separate field manager so that `apply` does not revert them."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from rmctl.cli.views.wire import Document
 
 MANAGER = "rmctl-verbs"
 UNCHANGED = "unchanged"
-"""The outcome of a write that changes nothing."""
+"""The outcome of a no-op write."""
 
 
 def patch(session: Session, target: Target, spec: dict[str, Any]) -> Document:
-    """The resource after a merge patch of its spec. Raises ServerRefused."""
+    """Merge-patch a resource's spec and return the updated resource. Raises ServerRefused."""
     return change(session, target, {"spec": spec})
 
 
 def change(session: Session, target: Target, body: Document, *, dry_run: bool = False) -> Document:
-    """The resource after a merge patch. Raises ServerRefused."""
+    """Merge-patch a resource and return the result. Raises ServerRefused."""
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
     path = paths.item(target, target.project or session.project)
     return session.client.send("PATCH", path, body, query=query, content_type=MERGE)
@@ -32,23 +32,26 @@ def change(session: Session, target: Target, body: Document, *, dry_run: bool = 
 
 def patch_all(session: Session, targets: list[Target], spec: dict[str, Any], done: str, advice: str = "") -> int:
     """Merge `spec` into the spec of each target, and print the result."""
-    form = session.output("json", "yaml", "name")
-    found = [patch(session, target, spec) for target in targets]
-    return print_changed(form, targets, found, done, session.scope_commands(advice))
+    output_format = session.output("json", "yaml", "name")
+    documents = [patch(session, target, spec) for target in targets]
+    return print_changed(output_format, targets, documents, done, session.scope_commands(advice))
 
 
 def print_changed(
-    form: str,
+    output_format: str,
     targets: list[Target],
-    found: list[Document],
+    documents: list[Document],
     done: str,
     advice: str = "",
     *,
     same: Collection[Target] = (),
 ) -> int:
-    """Print `KIND/NAME DONE` for each target, `unchanged` for those in `same`, and the advice; or the documents."""
-    if form:
-        emit_all(found, form)
+    """Print `KIND/NAME DONE` per target (`unchanged` for those in `same`), followed by the suggested next command.
+
+    If an output format is set, print the documents instead.
+    """
+    if output_format:
+        emit_all(documents, output_format)
         return 0
     for target in targets:
         out(f"{target} {'unchanged' if target in same else done}")

@@ -1,4 +1,4 @@
-"""The paths of the HTTP API."""
+"""HTTP API paths."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists over all projects: their option, and the line that says what other projects have."""
+"""Support for listing across projects: the -A option, and the hint about resources in other projects."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from rmctl.cli.errors import UsageProblem
 from rmctl.cli.output.terminal import on_terminal, say
 
 AllProjects = Annotated[
-    bool, typer.Option("-A", "--all-projects", help="all projects, with a column that names the project")
+    bool, typer.Option("-A", "--all-projects", help="list across all projects, adding a project column")
 ]
 MOST_COUNTED = 100
-"""Resources of other projects that a list asks for, only to count them."""
+"""The maximum number of resources fetched from other projects in order to count them."""
 
 
 def refuse_name() -> UsageProblem:
-    """The error for -A beside the name of a resource, which is in one project."""
-    return UsageProblem("-A cannot be combined with a name", hint="-n PROJECT names the project of a resource")
+    """Return the error for combining -A with a resource name, which is unique only within a project."""
+    return UsageProblem("-A cannot be combined with a name", hint="use -n PROJECT to select the project")
 
 
 def elsewhere(session: Session, fields: str = "") -> dict[str, str]:
-    """The query for the resources that `fields` selects in other projects than that of the session."""
+    """Build a query for the resources that match `fields` outside the session's project."""
     other = f"metadata.namespace!={session.project}"
     return {"fieldSelector": f"{fields},{other}" if fields else other, "limit": str(MOST_COUNTED)}
 
 
 def report_others(count: int) -> None:
-    """For a person at a terminal: how much a list leaves out because it belongs to other projects."""
+    """On a terminal, report how many resources the list omits because they belong to other projects."""
     if count and on_terminal():
-        say(f"{count}{' or more' if count >= MOST_COUNTED else ''} more in other projects: -A")
+        say(f"{count}{' or more' if count >= MOST_COUNTED else ''} more in other projects; use -A to list them")

@@ -1,4 +1,4 @@
-"""The context of a call: its server, project and output format."""
+"""Per-invocation state: the server, the project and the output format."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DEFAULT_PROJECT = "default"
 
 
 class Session:
-    """One call of rmctl. Files and connections are opened on first use."""
+    """One invocation of rmctl. Files and connections are opened lazily."""
 
     def __init__(self, flags: Flags) -> None:
         self.flags = flags
@@ -35,30 +35,30 @@ class Session:
 
     @cached_property
     def address(self) -> Address:
-        """From --server, RMCTL_SERVER, the context or the default socket. --context overrides RMCTL_SERVER."""
-        named = self.flags.server
-        if named is None and self.flags.context is None:
-            named = os.environ.get("RMCTL_SERVER")
-        named = named or self.context.server
-        return parse_address(named) if named else default_address()
+        """Taken from --server, RMCTL_SERVER, the context or the default socket. --context overrides RMCTL_SERVER."""
+        server = self.flags.server
+        if server is None and self.flags.context is None:
+            server = os.environ.get("RMCTL_SERVER")
+        server = server or self.context.server
+        return parse_address(server) if server else default_address()
 
     @cached_property
     def project(self) -> str:
-        found = self.asked_project or DEFAULT_PROJECT
-        problem = label_problem(found)
+        project = self.asked_project or DEFAULT_PROJECT
+        problem = label_problem(project)
         if problem:
-            raise UsageProblem(messages.BAD_NAME.format(kind="project", name=found, problem=problem))
-        return found
+            raise UsageProblem(messages.BAD_NAME.format(kind="project", name=project, problem=problem))
+        return project
 
     @property
     def asked_project(self) -> str | None:
-        """None if neither an option nor the context sets it."""
+        """The project set by an option or by the context, if any."""
         return self.flags.project or self.context.project
 
     def scope_commands(self, text: str, project: str = "") -> str:
-        """`text`, whose commands people paste: each names the context of this call, and the project if it needs to.
+        """Add --context and -n to the rmctl commands in `text` where needed, so that they can be pasted as is.
 
-        `project` is that of the session if empty.
+        `project` defaults to the session's project.
         """
         chosen = project or self.project
         options = f"--context {self.flags.context} " if self.flags.context else ""
@@ -70,24 +70,27 @@ class Session:
     def client(self) -> Client:
         from rmctl.cli.client.http import Access, Client
 
-        kept = self.context if self._is_of_context() else Context()
-        own = {key: os.environ.get(name) or getattr(kept, key) for key, name in ENVIRONMENT.items()}
-        return Client(self.address, Access(**own))
+        context = self.context if self._may_use_context_credentials() else Context()
+        credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in ENVIRONMENT.items()}
+        return Client(self.address, Access(**credentials))
 
-    def _is_of_context(self) -> bool:
-        """Whether the credentials of the context may be sent: to its own server, or if --context is given."""
-        named = self.context.server
-        return self.flags.context is not None or (bool(named) and parse_address(str(named)) == self.address)
+    def _may_use_context_credentials(self) -> bool:
+        """Return True if the context's credentials may be sent: the server is its own, or --context was given."""
+        server = self.context.server
+        return self.flags.context is not None or (bool(server) and parse_address(str(server)) == self.address)
 
     def kind(self, word: str) -> KindName:
         return kind_named(word, self.client)
 
     def now(self) -> float:
-        """Unix seconds."""
+        """Return the current Unix time in seconds."""
         return time.time()
 
     def output(self, *allowed: str) -> str:
-        """The value of `-o`: empty or one of `allowed`; `jsonpath` includes its expression. Raises UsageProblem."""
+        """Return the value of `-o`, which must be empty or one of `allowed`. Raises UsageProblem otherwise.
+
+        For `jsonpath`, the value includes the expression.
+        """
         text = self.flags.output or ""
         if text and not allowed:
             raise UsageProblem(messages.NO_OUTPUT.format(text=text))

@@ -1,4 +1,4 @@
-"""Requests that set resources back to earlier specs, and the outcome of an undo by the server."""
+"""Requests that revert resources to earlier specs, and reporting of automatic undos."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from rmctl.resources.names import shown
 
 POLL_SECONDS = 0.2
 Item = dict[str, Any]
-"""The outcome for one resource, as the server answers it."""
+"""One resource's result in the server's response."""
 
 
-def request_undo(session: Session, wishes: Sequence[Item], *, dry_run: bool = False) -> Document:
-    """`wishes` name the resources, and may name the generation to go back to and the one to undo."""
-    return session.client.send("POST", paths.UNDO, {"resources": list(wishes), "dryRun": dry_run})
+def request_undo(session: Session, resources: Sequence[Item], *, dry_run: bool = False) -> Document:
+    """Each of `resources` identifies a resource, and optionally the generation to restore and the one to undo."""
+    return session.client.send("POST", paths.UNDO, {"resources": list(resources), "dryRun": dry_run})
 
 
 def await_guards(session: Session, guards: Sequence[str], failure: CliError | None, *, whole_apply: bool) -> None:
-    """Report what the server did about a change, after the wait for it has ended with `failure` or without one.
+    """Report what the undo guards did once the wait for a change has ended, with or without `failure`.
 
-    Raises Stalled if the change has failed, even if its undo is ready by now; else `failure`, if that still stands.
+    Raises Stalled if the change failed, even if the reverted resources are now ready. Otherwise raises `failure`,
+    unless the guard shows that it no longer applies.
     """
     for guard_id in guards:
-        guard = _settled(session, guard_id, ("settling", "watching") if whole_apply else ("settling",))
+        guard = _await_settled(session, guard_id, ("settling", "watching") if whole_apply else ("settling",))
         state = guard.get("state")
         if whole_apply and state in ("ready", "paused"):
             return
@@ -45,11 +46,14 @@ def await_guards(session: Session, guards: Sequence[str], failure: CliError | No
         raise failure
 
 
-def _settled(session: Session, guard_id: str, unsettled: Sequence[str]) -> Document:
-    """The server's timeout does not run while a rollout is waiting for a permit, so it can outlast the client's."""
+def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) -> Document:
+    """Poll a guard until it leaves the `unsettled` states.
+
+    The server's timeout is suspended while a rollout is waiting for a permit, so it can outlast the client's.
+    """
     outage, reported = Outage(session), ""
     outage.end()
-    session.client.close()  # the server may have closed the connection, which was idle during the wait
+    session.client.close()  # the server may have closed the idle connection during the wait
     while True:
         try:
             guard = session.client.get(f"{paths.UNDO}/guards/{guard_id}")
@@ -68,7 +72,7 @@ def _settled(session: Session, guard_id: str, unsettled: Sequence[str]) -> Docum
 
 def created_lines(items: Sequence[Item]) -> Iterator[str]:
     for name in (item_name(item) for item in items if item.get("outcome") == "created"):
-        yield safe(f"{name} was created and stays: rmctl delete {name}")
+        yield safe(f"{name} was created and has not been removed: rmctl delete {name}")
 
 
 def undone_lines(items: Sequence[Item]) -> Iterator[str]:
@@ -78,13 +82,13 @@ def undone_lines(items: Sequence[Item]) -> Iterator[str]:
 
 
 def _outcome(item: Item) -> str:
-    again, now = item.get("repeats"), item.get("generation")
+    source_generation, generation = item.get("repeats"), item.get("generation")
     if item.get("outcome") == "unchanged":
-        return f"unchanged: generation {again} has the same spec"
-    if again == now:
-        return "stays: its deletion was cancelled"
+        return f"unchanged: generation {source_generation} has the same spec"
+    if source_generation == generation:
+        return "retained: its deletion was cancelled"
     verb = "restored" if item.get("outcome") == "created" else "undone"
-    return f"{verb}: generation {again} again, now generation {now}"
+    return f"{verb}: reverted to the spec of generation {source_generation}, now at generation {generation}"
 
 
 def item_name(item: Item) -> str:

@@ -1,4 +1,4 @@
-"""Waits until several resources reach a condition, with progress on stderr."""
+"""Waits for resources to reach a condition, reporting progress on stderr."""
 
 from __future__ import annotations
 
@@ -20,49 +20,52 @@ from rmctl.resources.records.messages import ask_administrator
 
 DEFAULT_TIMEOUT = "10m"
 BLOCKING = ("NoFit", "Provisioning", "CrashLooping", "Recovering", "NotReady", "Dropped", "NodeSilent")
-"""Reasons of a job's Ready condition that explain why its bundle is not ready."""
+"""Reasons on a job's Ready condition that explain why its bundle is not ready."""
 BUNDLE_LABEL = "rmctl/bundle"
 MOST_TOPICS = 4
 MOST_BUNDLES = 64
-"""The limit of values in a selector."""
+"""The maximum number of values in a selector."""
 STATUSES = {"true": "True", "false": "False", "unknown": "Unknown"}
 
 
 def await_ready(
     session: Session, targets: Sequence[Target], seconds: float, *, past_canary: bool = False
 ) -> list[Document]:
-    """As `await_goal`, with a warning for each resource that is ready but degraded.
+    """Wait for the targets to become ready, and warn about each one that is ready but degraded.
 
-    A canary pause ends the wait too, unless `past_canary`: the caller is the one who has to promote it.
+    A canary pause also ends the wait, because it is the caller who must promote it. `past_canary` disables this.
     """
-    found = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
-    for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in found for owner in paused_rollouts(doc)):
+    documents = await_goal(session, targets, READY if past_canary else READY_OR_PAUSED, seconds)
+    for owner, project in dict.fromkeys((owner, namespace(doc)) for doc in documents for owner in paused_rollouts(doc)):
         advice = f"{owner} is paused after its canary. Next: rmctl promote {owner}"
         say(session.scope_commands(advice, *filter(None, [project])))
-    for document in found:
+    for document in documents:
         if (degraded := condition(document, "ResilienceDegraded")).get("status") == "True":
             warn(f"{title(document)}: {degraded.get('message', 'degraded')}")
-    return found
+    return documents
 
 
 def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds: float) -> list[Document]:
-    """The documents as they reached the goal, without deleted ones. Raises TimedOut, NotWell and ServerRefused."""
+    """Return each target's document as of when it reached the goal, omitting deleted resources.
+
+    Raises TimedOut, Stalled or ServerRefused.
+    """
     progress = open_progress(live=not session.flags.output)
-    waiting = Wait(targets, goal, session.project, progress)
-    waiting.is_limited = session.client.is_limited
+    tracker = Wait(targets, goal, session.project, progress)
+    tracker.is_limited = session.client.is_limited
     try:
-        with progress, closing(watch_all(session, waiting.topics(), Deadline(seconds))) as changes:
+        with progress, closing(watch_all(session, tracker.topics(), Deadline(seconds))) as changes:
             for change in changes:
-                waiting.take(change)
-                if not waiting.open:
+                tracker.take(change)
+                if not tracker.open:
                     break
     except TimeoutError:
-        raise waiting.overdue(seconds) from None
-    return waiting.reached
+        raise tracker.overdue(seconds) from None
+    return tracker.reached
 
 
 class Wait:
-    """The targets that have not reached the goal (`open`), and the newest state of each target (`seen`)."""
+    """Tracks the targets that have not reached the goal yet, and the latest state of each target."""
 
     def __init__(
         self, targets: Sequence[Target], goal: Goal, default_project: str, progress: Progress | None = None
@@ -81,29 +84,29 @@ class Wait:
         return (target.kind.name, project, target.name)
 
     def topics(self) -> list[Topic]:
-        """One for each kind and project, which selects a single target by its name."""
+        """Return one topic per kind and project. A topic with a single target selects it by name."""
         groups: dict[tuple[str, str], list[Target]] = {}
         for (kind, project, _), target in self.open.items():
             groups.setdefault((kind, project), []).append(target)
         return [
             Topic(
-                found[0].kind, {"fieldSelector": f"metadata.name={found[0].name}"} if len(found) == 1 else {}, project
+                group[0].kind, {"fieldSelector": f"metadata.name={group[0].name}"} if len(group) == 1 else {}, project
             )
-            for (_, project), found in groups.items()
+            for (_, project), group in groups.items()
         ] + self._job_topics(groups)
 
     def _job_topics(self, groups: Mapping[tuple[str, str], Sequence[Target]]) -> list[Topic]:
-        """The jobs of awaited bundles, whose states explain those of the bundles."""
+        """Return topics for the jobs of the awaited bundles, since job states explain why a bundle is not ready."""
         if len(groups) > MOST_TOPICS or any(kind == JOB.name for kind, _ in groups):
             return []
         return [
-            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(found[:MOST_BUNDLES])})"}, project, aside=True)
-            for (kind, project), found in groups.items()
+            Topic(JOB, {"labelSelector": f"{BUNDLE_LABEL} in ({_names(group[:MOST_BUNDLES])})"}, project, aside=True)
+            for (kind, project), group in groups.items()
             if kind == BUNDLE.name
         ]
 
     def take(self, change: Change) -> None:
-        """Raises NotWell for a stalled target and ServerRefused for a missing one."""
+        """Process a watch event. Raises Stalled if a target is stalled, and ServerRefused if it does not exist."""
         if change.type == "SYNCED":
             self._synced(change.kind, change.project or self.default_project)
             return
@@ -125,10 +128,10 @@ class Wait:
         if self.goal.reached(document):
             self._done(key)
         else:
-            self._refuse_stalled(document)
+            self._raise_if_stalled(document)
 
     def _synced(self, kind: str, project: str) -> None:
-        """The list of one topic is complete. Those of the same kind in other projects may not be."""
+        """Handle the end of one topic's list. Lists of the same kind in other projects may still be incomplete."""
         expected = [key for key in self.open if key[0] == kind and key[1] in ("", project)]
         for key in expected:
             if key not in self.listed:
@@ -142,10 +145,10 @@ class Wait:
             return
         if isinstance(self.goal, Created):
             return
-        place = f" in project {key[1]}" if key[1] else ""
-        outcome = "was deleted" if key in self.seen else f"not found{place}"
-        may_come = target.kind.name == JOB.name and key not in self.seen
-        hint = f"rmctl wait {target} --for=create" if may_come else ""
+        scope = f" in project {key[1]}" if key[1] else ""
+        outcome = "was deleted" if key in self.seen else f"not found{scope}"
+        may_appear = target.kind.name == JOB.name and key not in self.seen
+        hint = f"rmctl wait {target} --for=create" if may_appear else ""
         raise ServerRefused(
             404, "NotFound", f'{target.kind.name} "{str(target).partition("/")[2]}": {outcome}', hint=hint
         )
@@ -163,27 +166,27 @@ class Wait:
         if state.reason == "-" or (state.reason == "Deleting" and not state.message):
             return
         message = f": {state.message}" if state.message else ""
-        self.progress.update(title(document), f"{state.reason}{message}{_way_out(document, self.is_limited)}")
+        self.progress.update(title(document), f"{state.reason}{message}{_empty_pool_hint(document, self.is_limited)}")
 
-    def _refuse_stalled(self, document: Document) -> None:
-        found = stalled(document)
-        if found and not isinstance(self.goal, Gone) and self.goal != WaitCondition("Stalled"):
-            text = f"{title(document)} is stalled ({found.get('reason')}): {found.get('message', '')}"
+    def _raise_if_stalled(self, document: Document) -> None:
+        stall = stalled(document)
+        if stall and not isinstance(self.goal, Gone) and self.goal != WaitCondition("Stalled"):
+            text = f"{title(document)} is stalled ({stall.get('reason')}): {stall.get('message', '')}"
             raise Stalled(text.rstrip(": "), hint=f"rmctl why {title(document)}")
 
     def overdue(self, seconds: float) -> CliError:
-        """The error after `seconds`, about the first open target."""
+        """Build the timeout error, which describes the first pending target."""
         key, target = next(iter(self.open.items()))
         state = ready(self.seen[key]) if key in self.seen else None
-        why = (
+        cause = (
             f": {state.reason}{', ' + state.message if state.message else ''}" if state and state.reason != "-" else ""
         )
         hint = f"rmctl why {target}" if key in self.seen else ""
-        return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{why}", hint=hint)
+        return TimedOut(f"{target} {self.goal.missed} after {format_duration(seconds)}{cause}", hint=hint)
 
 
-def _way_out(job: Document, is_limited: bool) -> str:
-    """The command for a job whose pool has no nodes."""
+def _empty_pool_hint(job: Document, is_limited: bool) -> str:
+    """Suggest a command if the job's pool has no nodes."""
     if job.get("kind") != JOB.name or ready(job).reason != "NoFit" or blocker(job).get("reason") != "NoNodes":
         return ""
     command = f"rmctl node join NAME --pool {job['spec']['pool']}"
@@ -191,7 +194,7 @@ def _way_out(job: Document, is_limited: bool) -> str:
 
 
 def _is_blocking(job: Document) -> bool:
-    """A deletion has a blocker only while a silent node delays it."""
+    """A deleted job has a blocker only while an unresponsive node is delaying the deletion."""
     return ready(job).reason in BLOCKING or blocker(job).get("reason") == "Deleting"
 
 
@@ -200,14 +203,14 @@ def _names(targets: Sequence[Target]) -> str:
 
 
 def stalled(document: Document) -> Document:
-    """The Stalled condition if it is true of the current spec, else empty."""
-    found = condition(document, "Stalled")
-    current = found.get("status") == "True" and not is_behind(document) and _is_current(found, document)
-    return found if current else {}
+    """Return the Stalled condition if it is true for the current spec, otherwise an empty dict."""
+    stall = condition(document, "Stalled")
+    current = stall.get("status") == "True" and not is_behind(document) and _is_current(stall, document)
+    return stall if current else {}
 
 
 def paused_rollouts(document: Document) -> list[str]:
-    """The owners, as KIND/NAME, whose canary pause this bundle, node service or template is waiting for."""
+    """Return the KIND/NAME of each paused canary rollout that a bundle, node service or template is waiting for."""
     if is_behind(document):
         return []
     if document.get("kind") == "template":
@@ -219,14 +222,14 @@ def paused_rollouts(document: Document) -> list[str]:
     return [title(document)] if is_paused else []
 
 
-def _is_current(found: Document, document: Document) -> bool:
-    observed, generation = found.get("observedGeneration"), metadata(document).get("generation")
+def _is_current(entry: Document, document: Document) -> bool:
+    observed, generation = entry.get("observedGeneration"), metadata(document).get("generation")
     return not isinstance(observed, int) or not isinstance(generation, int) or observed >= generation
 
 
 @dataclass(frozen=True)
 class WaitCondition:
-    """`--for=Ready`, `--for=condition=TYPE[=STATUS]`."""
+    """The goal for `--for=Ready` and `--for=condition=TYPE[=STATUS]`."""
 
     type: str
     status: str = "True"
@@ -240,8 +243,8 @@ class WaitCondition:
         return f"has not reached {self}"
 
     def reached(self, document: Document) -> bool:
-        found = condition(document, self.type)
-        return found.get("status") == self.status and not is_behind(document) and _is_current(found, document)
+        entry = condition(document, self.type)
+        return entry.get("status") == self.status and not is_behind(document) and _is_current(entry, document)
 
     def __str__(self) -> str:
         return self.type if self.status == "True" else f"{self.type}={self.status}"
@@ -249,7 +252,7 @@ class WaitCondition:
 
 @dataclass(frozen=True)
 class ReadyOrPaused(WaitCondition):
-    """The goal of `--wait`."""
+    """The goal for `--wait`: ready, or paused after a canary."""
 
     def reached(self, document: Document) -> bool:
         return super().reached(document) or (bool(paused_rollouts(document)) and not stalled(document))
@@ -257,7 +260,7 @@ class ReadyOrPaused(WaitCondition):
 
 @dataclass(frozen=True)
 class Created:
-    """`--for=create`, which also waits for a resource that does not exist yet."""
+    """The goal for `--for=create`. The resource does not have to exist when the wait starts."""
 
     outcome = "created"
     missed = "does not exist"
@@ -271,7 +274,7 @@ class Created:
 
 @dataclass(frozen=True)
 class Gone:
-    """`--for=delete`."""
+    """The goal for `--for=delete`."""
 
     outcome = "deleted"
     missed = "still exists"
@@ -285,7 +288,7 @@ class Gone:
 
 @dataclass(frozen=True)
 class Value:
-    """`--for=jsonpath=EXPRESSION[=VALUE]`. Without a value, any that is not empty is enough."""
+    """The goal for `--for=jsonpath=EXPRESSION[=VALUE]`. If VALUE is omitted, any non-empty result matches."""
 
     expression: str
     value: str | None = None
@@ -301,10 +304,10 @@ class Value:
     def reached(self, document: Document) -> bool:
         from rmctl.cli.output.jsonpath import evaluate
 
-        found = evaluate(self.expression, document)
+        actual = evaluate(self.expression, document)
         if "status" in self.expression and is_behind(document):
             return False
-        return found == self.value if self.value is not None else found != ""
+        return actual == self.value if self.value is not None else actual != ""
 
     def __str__(self) -> str:
         return self.expression if self.value is None else f"{self.expression}={self.value}"
@@ -316,7 +319,7 @@ READY_OR_PAUSED = ReadyOrPaused("Ready")
 
 
 def parse_goal(text: str) -> Goal:
-    """Raises UsageProblem."""
+    """Parse the value of `--for`. Raises UsageProblem if it is invalid."""
     word, _, rest = text.partition("=")
     if text.lower() == "ready":
         return READY
@@ -326,24 +329,24 @@ def parse_goal(text: str) -> Goal:
         return Gone()
     if word == "condition" and rest:
         kind, _, status = rest.partition("=")
-        wanted = STATUSES.get(status.lower() or "true")
-        if kind and wanted:
-            return WaitCondition(kind, wanted)
+        expected = STATUSES.get(status.lower() or "true")
+        if kind and expected:
+            return WaitCondition(kind, expected)
     if word == "jsonpath" and rest:
-        return _value(rest)
+        return _parse_jsonpath_goal(rest)
     raise UsageProblem(messages.FOR.format(text=text))
 
 
-def _value(text: str) -> Value:
-    """Splits at the closing brace of the expression or, without braces, at the last `=` outside brackets."""
+def _parse_jsonpath_goal(text: str) -> Value:
+    """Split EXPRESSION=VALUE after the closing brace or, without braces, at the last `=` outside brackets."""
     from rmctl.cli.output.jsonpath import evaluate
 
-    end = text.rfind("}=") + 1 if "{" in text else _equals(text)
+    end = text.rfind("}=") + 1 if "{" in text else _last_equals_index(text)
     goal = Value(text[:end], text[end + 1 :]) if end > 0 else Value(text)
     evaluate(goal.expression, {})
     return goal
 
 
-def _equals(text: str) -> int:
+def _last_equals_index(text: str) -> int:
     end = text.rfind("=")
     return end if end > 0 and "]" not in text[end:] else 0

@@ -1,4 +1,4 @@
-"""Watches: a list and the changes after it, over broken connections and compacted logs, until a deadline."""
+"""List-and-watch with a deadline, recovering from lost connections and change log compaction."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ NOTHING = Summary({}, "Unknown", "-")
 
 
 class Change(NamedTuple):
-    """`type` is ADDED, MODIFIED or DELETED, or LISTED for an object of the first list, which SYNCED ends."""
+    """A watch event. `type` is ADDED, MODIFIED, DELETED, LISTED (an item of the initial list) or SYNCED (its end)."""
 
     type: str
     kind: str
     summary: Summary = NOTHING
     project: str = ""
-    """For SYNCED: the project of the topic."""
+    """The topic's project. Set only for SYNCED."""
 
     @property
     def document(self) -> Document:
@@ -41,56 +41,56 @@ class Change(NamedTuple):
 
 
 class Topic(NamedTuple):
-    """A watched collection. `project` is empty for that of the session."""
+    """A collection to watch. An empty `project` means the session's project."""
 
     kind: KindName
     query: Mapping[str, str] = {}
     project: str = ""
     aside: bool = False
-    """Adds detail to the others: the watch continues if this topic fails."""
+    """If true, the topic only adds detail, and the watch continues when it fails."""
     tables: bool = False
-    """Asks for the summaries of the server. Documents are then whole only with `includeObject=Object` in the query."""
+    """Request server-side summaries. Documents are then complete only if the query has `includeObject=Object`."""
 
 
 class Deadline:
-    """A moment of the monotonic clock, `seconds` from now; None is never."""
+    """A deadline on the monotonic clock, `seconds` from now. None means no deadline."""
 
     def __init__(self, seconds: float | None) -> None:
         self._end = None if seconds is None else time.monotonic() + seconds
         self._cancelled = False
 
     def cancel(self) -> None:
-        """Every later call of `left` raises TimeoutError."""
+        """Expire the deadline immediately."""
         self._cancelled = True
 
     def left(self) -> float | None:
-        """Seconds, above 0; None without a deadline. Raises TimeoutError once it has passed."""
+        """Return the remaining seconds (always positive), or None if there is no deadline. Raises TimeoutError."""
         if self._cancelled:
             raise TimeoutError
         if self._end is None:
             return None
-        left = self._end - time.monotonic()
-        if left <= 0:
+        remaining = self._end - time.monotonic()
+        if remaining <= 0:
             raise TimeoutError
-        return left
+        return remaining
 
 
 def watch_all(session: Session, topics: Sequence[Topic], deadline: Deadline) -> Generator[Change, None, None]:
-    """Merges the changes of several topics. Each of several topics takes a thread and a connection."""
+    """Merge the changes of several topics. With more than one topic, each gets its own thread and connection."""
     if len(topics) == 1:
         yield from watch(session, topics[0], deadline)
         return
     queue: SimpleQueue[Change | Exception] = SimpleQueue()
     for topic in topics:
-        own = Session(session.flags)
-        own.client.printed_warnings = session.client.printed_warnings
-        threading.Thread(target=_enqueue, args=(own, topic, deadline, queue), daemon=True).start()
+        topic_session = Session(session.flags)
+        topic_session.client.printed_warnings = session.client.printed_warnings
+        threading.Thread(target=_enqueue, args=(topic_session, topic, deadline, queue), daemon=True).start()
     try:
         while True:
-            found = queue.get()
-            if isinstance(found, Exception):
-                raise found
-            yield found
+            item = queue.get()
+            if isinstance(item, Exception):
+                raise item
+            yield item
     finally:
         deadline.cancel()
 
@@ -108,20 +108,22 @@ def _enqueue(session: Session, topic: Topic, deadline: Deadline, queue: SimpleQu
 
 
 def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Change, None, None]:
-    """All objects of a topic, then each change. Lists again after a lost connection or a compacted log, so that the
-    newest state is never missed. Raises TimeoutError at the deadline, and Unreachable if the server does not answer at
-    first or stays away."""
+    """Yield every object of a topic, then each change.
+
+    Lists again after a lost connection or a log compaction, so the latest state is never missed. Raises TimeoutError
+    at the deadline, and Unreachable if the first request fails or the server stays down.
+    """
     kind = topic.kind
     path = paths.collection(kind, topic.project or session.project)
     outage = Outage(session)
     with closing(table_client(session) if topic.tables else session.client) as client:
         while True:
             try:
-                answer = client.get(path, topic.query)
+                response = client.get(path, topic.query)
                 outage.end()
-                yield from _read_changes("LISTED", topic, answer)
+                yield from _read_changes("LISTED", topic, response)
                 yield Change("SYNCED", kind.name, project=topic.project)
-                revision = str((answer.get("metadata") or {}).get("resourceVersion", ""))
+                revision = str((response.get("metadata") or {}).get("resourceVersion", ""))
                 yield from _stream(client, path, topic, revision, deadline)
             except Unreachable as error:
                 client.close()
@@ -134,28 +136,28 @@ def watch(session: Session, topic: Topic, deadline: Deadline) -> Generator[Chang
 
 
 class Outage:
-    """The time without an answer from the server. Unless `report` is false, its start and end are printed on stderr."""
+    """Tracks how long the server has been unreachable. If `report`, prints each outage's start and end on stderr."""
 
     def __init__(self, session: Session, *, report: bool = True) -> None:
         self._session = session
-        self._say = say if report else lambda _text: None
-        self._answered = False
+        self._print = say if report else lambda _text: None
+        self._has_responded = False
         self._since: float | None = None
 
     def end(self) -> None:
-        self._answered = True
+        self._has_responded = True
         if self._since is not None:
-            self._say(f"rmctl: {self._session.address} answers again")
+            self._print(f"rmctl: {self._session.address} is reachable again")
             self._since = None
 
     def report(self, error: Unreachable) -> None:
-        """Raises `error` again if the server never answered, or not for GIVE_UP_SECONDS."""
+        """Record a failure. Re-raises `error` if the server has never responded, or has been down for too long."""
         now = time.monotonic()
-        if not self._answered or (self._since is not None and now - self._since > GIVE_UP_SECONDS):
+        if not self._has_responded or (self._since is not None and now - self._since > GIVE_UP_SECONDS):
             raise error
         if self._since is None:
             self._since = now
-            self._say(f"rmctl: {error.message}; retrying")
+            self._print(f"rmctl: {error.message}; retrying")
 
 
 def _stream(
@@ -163,23 +165,23 @@ def _stream(
 ) -> Generator[Change, None, None]:
     query = {**topic.query, "watch": "1", "resourceVersion": revision, "allowWatchBookmarks": "true"}
     while True:
-        silent = True
+        is_empty = True
         for line in client.stream(path, query, left=deadline.left):
-            silent = False
+            is_empty = False
             event = json.loads(line)
             document = event.get("object") or {}
             if event.get("type") == "ERROR":
                 code, reason = int(document.get("code") or 500), str(document.get("reason") or "")
                 raise ServerRefused(code, reason, str(document.get("message") or ""))
-            newer = (document.get("metadata") or {}).get("resourceVersion")
-            query["resourceVersion"] = str(newer or query["resourceVersion"])
+            version = (document.get("metadata") or {}).get("resourceVersion")
+            query["resourceVersion"] = str(version or query["resourceVersion"])
             if event.get("type") != "BOOKMARK":
                 yield from _read_changes(str(event.get("type")), topic, document)
-        if silent:
+        if is_empty:
             time.sleep(RETRY_SECONDS)
 
 
-def _read_changes(type_: str, topic: Topic, answer: Document) -> Generator[Change, None, None]:
-    """`answer` is a list, an object or a table of either."""
-    for summary in read_table(answer, topic.kind.name):
+def _read_changes(type_: str, topic: Topic, response: Document) -> Generator[Change, None, None]:
+    """`response` is a list, a single object, or a Table of either."""
+    for summary in read_table(response, topic.kind.name):
         yield Change(type_, topic.kind.name, summary)

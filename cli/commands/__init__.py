@@ -1,1 +1,1 @@
-"""One module for each group of verbs."""
+"""Command implementations, with one module per group of related verbs."""

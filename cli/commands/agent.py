@@ -1,4 +1,4 @@
-"""`rmctl agent`: runs the agent of one node until SIGTERM."""
+"""`rmctl agent`: runs a node's agent until SIGTERM."""
 
 from __future__ import annotations
 
@@ -20,59 +20,61 @@ DEFAULT_ADDRESS = "127.0.0.1"
 
 def agent(
     node: Annotated[str, typer.Option("--node", metavar="NAME", help="name of the node")],
-    pool: Annotated[str, typer.Option(metavar="POOL", help="pool of a new node; ignored if the node exists")] = "",
+    pool: Annotated[str, typer.Option(metavar="POOL", help="pool to join; ignored if the node already exists")] = "",
     server: Annotated[
         str,
         typer.Option(
             metavar="ADDRESS",
-            help="server, or several with commas [default: RM_AGENTS, else agents.sock in the data folder]",
+            help="comma-separated server addresses [default: RM_AGENTS, or agents.sock in the data directory]",
         ),
     ] = "",
     token: Annotated[
-        str, typer.Option(metavar="TOKEN", help="join token; RM_JOIN_TOKEN keeps it out of the process list")
+        str,
+        typer.Option(metavar="TOKEN", help="join token; set RM_JOIN_TOKEN instead to keep it out of the process list"),
     ] = "",
     token_file: Annotated[Path | None, typer.Option(metavar="FILE", help="file that contains the join token")] = None,
     data: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="data folder of the agent [default: agents/NAME in the default one]"),
+        typer.Option(metavar="DIR", help="agent's data directory [default: agents/NAME in the default data directory]"),
     ] = None,
     capacity: Annotated[
         float | None, typer.Option(metavar="VCPU", help="capacity of the node [default: all CPUs]")
     ] = None,
     zone: Annotated[str, typer.Option(metavar="ZONE", help="availability zone of the node")] = "",
     address: Annotated[
-        str, typer.Option(metavar="HOST", help="IP address or host name of the node's jobs")
+        str, typer.Option(metavar="HOST", help="IP address or host name where the node's jobs are reachable")
     ] = DEFAULT_ADDRESS,
     capability: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="capability that jobs may require; repeatable")
     ] = None,
-    label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="label of the node; repeatable")] = None,
-    devices: Annotated[Path | None, typer.Option(metavar="FILE", help="list of devices that no driver reports")] = None,
-    gpus: Annotated[bool, typer.Option(help="report the GPUs of the NVIDIA driver")] = True,
+    label: Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="node label; repeatable")] = None,
+    devices: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="file listing devices that no driver reports")
+    ] = None,
+    gpus: Annotated[bool, typer.Option(help="report the GPUs detected by the NVIDIA driver")] = True,
     metadata: Annotated[
         str,
-        typer.Option(
-            metavar="ec2|URL", help="metadata service that announces interruptions of this machine [default: none]"
-        ),
+        typer.Option(metavar="ec2|URL", help="metadata service to poll for interruption notices [default: none]"),
     ] = "",
     engine: Annotated[
         str,
         typer.Option(
             metavar="unix:PATH|none",
-            help="socket of the container engine [default: DOCKER_HOST, else that of Docker or Podman]",
+            help="container engine socket [default: DOCKER_HOST, or the standard Docker or Podman socket]",
         ),
     ] = "",
     share: Annotated[
-        list[str] | None, typer.Option(metavar="DIR", help="folder of this machine that containers may use; repeatable")
+        list[str] | None, typer.Option(metavar="DIR", help="host directory that containers may mount; repeatable")
     ] = None,
-    log_space: Annotated[int, typer.Option(min=1, metavar="MIB", help="disk space for the output of all jobs")] = 2048,
+    log_space: Annotated[int, typer.Option(min=1, metavar="MIB", help="total disk space for job logs")] = 2048,
     stop_jobs: Annotated[
-        bool, typer.Option("--stop-jobs", help="stop the jobs of a stopped agent for a shutdown, then exit")
+        bool,
+        typer.Option("--stop-jobs", help="before a shutdown, stop the jobs left running by a stopped agent, then exit"),
     ] = False,
 ) -> int:
-    """Run the agent of a node, which starts and supervises its jobs.
+    """Run a node's agent, which starts and supervises the node's jobs.
 
-    The first connection creates the node and uses up the join token. Jobs keep running when the agent stops.
+    The first connection registers the node and consumes the join token. Jobs keep running when the agent stops.
     """
     name = wire_name(NODE, node)
     if capacity is not None:
@@ -81,21 +83,21 @@ def agent(
         check_address(address)
     labels = dict(map(parse_label, label or ()))
     capabilities = tuple(map(check_capability, capability or ()))
-    folder = data or data_folder() / "agents" / name
+    data_dir = data or data_folder() / "agents" / name
     if stop_jobs:
         from rmctl.agent import main as agent_main
 
-        return agent_main.stop_jobs(folder.absolute())
+        return agent_main.stop_jobs(data_dir.absolute())
     secret = _join_token(token, token_file)
-    where = server or os.environ.get("RM_AGENTS") or f"unix:{(data_folder() / 'agents.sock').absolute()}"
+    server_address = server or os.environ.get("RM_AGENTS") or f"unix:{(data_folder() / 'agents.sock').absolute()}"
     from rmctl.agent.main import main
     from rmctl.agent.settings import AgentSettings
     from rmctl.cli.server.logging import configure
 
     settings = AgentSettings(
         node=name,
-        server=where,
-        data=folder,
+        server=server_address,
+        data=data_dir,
         pool=pool,
         token=secret,
         capacity=capacity,

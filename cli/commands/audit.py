@@ -1,4 +1,4 @@
-"""The verbs that inspect and repair a server and its store: audit, doctor, repair, metrics."""
+"""Commands that inspect and repair a server and its store: audit, doctor, repair and metrics."""
 
 from __future__ import annotations
 
@@ -22,38 +22,38 @@ app = command_group()
 
 def audit(
     context: typer.Context,
-    what: Annotated[str, typer.Argument(metavar="capacity|verify", help="the part to check")],
+    what: Annotated[str, typer.Argument(metavar="capacity|verify", help="the check to run")],
 ) -> int:
-    """Check stored state for consistency, and against what nodes and clouds report.
+    """Check stored state for consistency, and against what nodes and cloud providers report.
 
-    `capacity` adds up the claims on every node and compares them with the jobs that the nodes report, and the nodes
-    with the machines that clouds list; machines that have ended or lost their node are put right. `verify` reads back
-    the whole database: its structure, the checksum of every resource, and the change log; then it compares the rows
-    with those that the server keeps in memory. Exits 1 if `verify` finds an error.
+    `capacity` totals the claims on every node and compares them with the jobs that the node reports. It also compares
+    nodes with the cloud providers' instance lists, and reconciles instances that have terminated or lost their node.
+    `verify` reads the whole database, checking its structure, every resource's checksum and the change log, and then
+    compares the rows with the server's in-memory copy. Exits 1 if `verify` finds an error.
     """
     session: Session = context.obj
-    form = session.output("json", "yaml")
+    output_format = session.output("json", "yaml")
     if what not in (CAPACITY, VERIFY):
         raise UsageProblem(f'"{safe(what)}": must be one of {CAPACITY}, {VERIFY}')
-    answer = session.client.get(paths.AUDIT if what == CAPACITY else paths.RECORDS)
-    findings = answer.get("findings") or []
-    if form:
-        emit(answer, form)
+    response = session.client.get(paths.AUDIT if what == CAPACITY else paths.RECORDS)
+    findings = response.get("findings") or []
+    if output_format:
+        emit(response, output_format)
     elif findings:
-        place = "NODE" if what == CAPACITY else "WHERE"
-        out_lines(lines([("KIND", place, "MESSAGE"), *map(finding_cells, findings)]))
+        location_header = "NODE" if what == CAPACITY else "WHERE"
+        out_lines(lines([("KIND", location_header, "MESSAGE"), *map(finding_cells, findings)]))
     elif what == CAPACITY:
         out("no differences")
     else:
-        read = answer.get("read") or {}
-        out(f"no errors in {read.get('resources')} resources and {read.get('changes')} changes")
+        counts = response.get("read") or {}
+        out(f"no errors in {counts.get('resources')} resources and {counts.get('changes')} changes")
     return FAILED if findings and what == VERIFY else 0
 
 
 def finding_cells(finding: dict[str, Any]) -> tuple[str, ...]:
-    """Kind, place and message of a finding."""
-    where = finding.get("node") or finding.get("where") or "-"
-    return (str(finding.get("kind", "")), str(where), str(finding.get("message", "")))
+    """Return a finding's kind, location and message."""
+    location = finding.get("node") or finding.get("where") or "-"
+    return (str(finding.get("kind", "")), str(location), str(finding.get("message", "")))
 
 
 def doctor(
@@ -63,12 +63,12 @@ def doctor(
         typer.Option("--bundle", metavar="FILE", help="also write diagnostic data, without secrets, to a .tar.gz file"),
     ] = None,
     data: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="data folder to check while its server is stopped")
+        Path | None, typer.Option(metavar="DIR", help="data directory to check while its server is stopped")
     ] = None,
 ) -> int:
     """Check the health of the server, its database and this machine. Exits 5 if a check fails."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
+    output_format = session.output("json", "yaml")
     unavailable = ""
     try:
         facts: dict[str, Any] | None = session.client.get(f"{paths.ROOT}/diagnosis") if data is None else None
@@ -80,41 +80,46 @@ def doctor(
             raise
         facts, unavailable = None, error.message
     if unavailable:
-        stored = [Finding("FAIL", "store", unavailable)]
+        store_findings = [Finding("FAIL", "store", unavailable)]
     elif facts is None:
-        stored = stopped_server(session, data, unreachable)
+        store_findings = stopped_server(session, data, unreachable)
     else:
-        stored = [*database(facts), *agents(facts), *connections(facts), server_clock(facts, session.now())]
-    sections: dict[str, list[Finding]] = {"database": stored, "machine": machine(session, facts, data)}
+        store_findings = [*database(facts), *agents(facts), *connections(facts), server_clock(facts, session.now())]
+    sections: dict[str, list[Finding]] = {"database": store_findings, "machine": machine(session, facts, data)}
     if bundle is not None:
         from rmctl.cli.debug_bundle import write
 
         write(session, bundle, facts, sections)
-    if form:
+    if output_format:
         emit(
-            {"facts": facts, **{name: [finding._asdict() for finding in found] for name, found in sections.items()}},
-            form,
+            {
+                "facts": facts,
+                **{name: [finding._asdict() for finding in findings] for name, findings in sections.items()},
+            },
+            output_format,
         )
     else:
-        for name, found in sections.items():
+        for name, findings in sections.items():
             out(name)
-            out_lines(f"  {line}" for line in lines([(one.state, one.what, one.told) for one in found]))
+            out_lines(
+                f"  {line}" for line in lines([(finding.state, finding.what, finding.told) for finding in findings])
+            )
     if bundle is not None:
-        say(f"{safe(str(bundle))} written, without secrets and the values of env, parameters, files and arguments")
-    failed = any(one.state == "FAIL" for found in sections.values() for one in found)
+        say(f"wrote {safe(str(bundle))}; it omits secrets and the values of env, parameters, files and arguments")
+    failed = any(finding.state == "FAIL" for findings in sections.values() for finding in findings)
     return ENVIRONMENT if failed else 0
 
 
 @app.command("queue")
 def queue(context: typer.Context) -> int:
-    """Rebuild the work queue: reconcile every resource, drop entries of deleted ones."""
+    """Rebuild the work queue: enqueue every resource and drop the entries of deleted resources."""
     session: Session = context.obj
-    form = session.output("json")
-    answer = session.client.send("POST", paths.REBUILD, {})
-    if form:
-        emit_json(answer)
+    output_format = session.output("json")
+    response = session.client.send("POST", paths.REBUILD, {})
+    if output_format:
+        emit_json(response)
     else:
-        out(f"queue rebuilt: {answer.get('woken')} resources queued, {answer.get('dropped')} entries dropped")
+        out(f"queue rebuilt: {response.get('woken')} resources queued, {response.get('dropped')} entries dropped")
     return 0
 
 

@@ -1,4 +1,4 @@
-"""`rmctl backup` and `rmctl restore`: write a verified copy of the store, and restore a store from it."""
+"""`rmctl backup` and `rmctl restore`: write a verified backup of the store, and restore the store from it."""
 
 from __future__ import annotations
 
@@ -29,32 +29,38 @@ def backup(
     replace: Annotated[bool, typer.Option("--replace", help="overwrite FILE if it exists")] = False,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to read without a server")] = None,
 ) -> int:
-    """Write a verified backup of a running server. Also copy DIR/secrets: secrets are lost without it."""
+    """Write a verified backup of a running server. Back up DIR/secrets too; secrets cannot be restored without it."""
     session: Session = context.obj
-    form = session.output("json")
+    output_format = session.output("json")
     _check_store(store)
     if file.is_dir():
         raise UsageProblem(f"{file}: is a directory")
     if file.exists() and not replace:
-        raise UsageProblem(f"{file}: already exists", hint="--replace overwrites it after the new backup is verified")
-    made = file.with_name(f".{file.name}.new")
+        raise UsageProblem(
+            f"{file}: already exists", hint="use --replace to overwrite it after the new backup is verified"
+        )
+    temp_path = file.with_name(f".{file.name}.new")
     try:
-        facts = _download(session, made) if store is None else _copy(store, made)
-        made.replace(file)
-        _sync_folder(file)
+        details = _download(session, temp_path) if store is None else _dump_postgres(store, temp_path)
+        temp_path.replace(file)
+        _sync_parent_directory(file)
     except OSError as error:
         raise BadEnvironment(f"{file}: {(error.strerror or str(error)).lower()}") from None
     finally:
-        made.unlink(missing_ok=True)
-    written = {"file": str(file.absolute()), **facts, "bytes": file.stat().st_size}
+        temp_path.unlink(missing_ok=True)
+    result = {"file": str(file.absolute()), **details, "bytes": file.stat().st_size}
     if store is None:
-        session.client.send("POST", paths.KEPT, {"sha256": written["sha256"], "file": written["file"]})
-    if form:
-        emit_json(written)
+        session.client.send("POST", paths.KEPT, {"sha256": result["sha256"], "file": result["file"]})
+    if output_format:
+        emit_json(result)
         return 0
-    size, resources, revision = (written[key] for key in ("bytes", "resources", "revision"))
+    size, resources, revision = (result[key] for key in ("bytes", "resources", "revision"))
     out(safe(f"{file} written and verified: {size} bytes, {resources} resources, revision {revision}"))
-    say(safe(f"Secrets also need DIR/secrets. To restore: rmctl restore {quote(str(file))} --data DIR"))
+    say(
+        safe(
+            f"Back up DIR/secrets too, or secrets will be lost. To restore: rmctl restore {quote(str(file))} --data DIR"
+        )
+    )
     return 0
 
 
@@ -63,41 +69,41 @@ def _check_store(url: str | None) -> None:
         raise UsageProblem(f"--store: {problem}")
 
 
-def _copy(url: str, made: Path) -> dict[str, str | int]:
-    """Like `_download`, from the database itself."""
+def _dump_postgres(url: str, temp_path: Path) -> dict[str, str | int]:
+    """Like `_download`, but read directly from the database."""
     from rmctl.store.cluster.postgres.engine import open_engine
     from rmctl.store.cluster.postgres.store import refusing
     from rmctl.store.errors import StoreError
     from rmctl.store.maintenance import backups
 
-    made.unlink(missing_ok=True)
+    temp_path.unlink(missing_ok=True)
     try:
         with refusing(url):
-            copy = backups.make(open_engine(url), made)
+            snapshot = backups.make(open_engine(url), temp_path)
     except StoreError as error:
         raise BadEnvironment(str(error)) from None
     return {
-        "sha256": copy.sha256,
-        "revision": copy.revision,
-        "schema": copy.schema,
-        "resources": copy.rows["resources"],
+        "sha256": snapshot.sha256,
+        "revision": snapshot.revision,
+        "schema": snapshot.schema,
+        "resources": snapshot.rows["resources"],
     }
 
 
-def _download(session: Session, made: Path) -> dict[str, str | int]:
-    """Download a backup and describe it. Raises BadEnvironment if its checksum is wrong."""
-    made.unlink(missing_ok=True)
-    handle = os.open(made, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, BACKUP_MODE)
+def _download(session: Session, temp_path: Path) -> dict[str, str | int]:
+    """Download a backup and return its metadata. Raises BadEnvironment on a checksum mismatch."""
+    temp_path.unlink(missing_ok=True)
+    handle = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, BACKUP_MODE)
     with os.fdopen(handle, "w+b") as file:
         headers = dict(session.client.download(paths.BACKUP, file))
         file.flush()
         os.fsync(file.fileno())
         file.seek(0)
-        found = hashlib.sha256()
-        while part := file.read(PART_BYTES):
-            found.update(part)
-    if found.hexdigest() != headers.get("rmctl-backup-sha256"):
-        raise BadEnvironment("the backup is incomplete: its checksum is wrong; nothing was written")
+        digest = hashlib.sha256()
+        while chunk := file.read(PART_BYTES):
+            digest.update(chunk)
+    if digest.hexdigest() != headers.get("rmctl-backup-sha256"):
+        raise BadEnvironment("the backup is incomplete: checksum mismatch; nothing was written")
     return {
         "sha256": headers["rmctl-backup-sha256"],
         "revision": int(headers["rmctl-backup-revision"]),
@@ -106,7 +112,7 @@ def _download(session: Session, made: Path) -> dict[str, str | int]:
     }
 
 
-def _sync_folder(file: Path) -> None:
+def _sync_parent_directory(file: Path) -> None:
     handle = os.open(file.absolute().parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(handle)
@@ -119,22 +125,22 @@ def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="backup to restore")],
     data: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="data folder to restore [default: RM_DATA, else ~/.local/state/rmctl]"),
+        typer.Option(metavar="DIR", help="data directory to restore into [default: RM_DATA, or ~/.local/state/rmctl]"),
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="move an existing database aside")] = False,
     verify_only: Annotated[bool, typer.Option("--verify-only", help="verify the backup without restoring it")] = False,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to restore into")] = None,
 ) -> int:
-    """Verify a backup and restore it into a data folder or into PostgreSQL. Its servers must be stopped."""
+    """Verify a backup and restore it into a data directory or PostgreSQL. Stop the servers that use it first."""
     session: Session = context.obj
-    form = session.output("json")
+    output_format = session.output("json")
     from rmctl.store.errors import StoreError
     from rmctl.store.maintenance import backups
     from rmctl.store.maintenance import restore as restoring
 
     _check_store(store)
-    folder = (data or data_folder()).absolute()
-    target = str(folder)
+    data_dir = (data or data_folder()).absolute()
+    target = str(data_dir)
     try:
         if verify_only:
             verified, aside = backups.verify(file), None
@@ -142,21 +148,21 @@ def restore(
             from rmctl.store.cluster.postgres import restore as postgres
             from rmctl.store.cluster.postgres.engine import describe
 
-            done = postgres.restore(file, store, folder, by=_user(), now=session.now(), replace=replace)
-            verified, aside, target = done.verified, done.aside, describe(store)
+            result = postgres.restore(file, store, data_dir, by=_user(), now=session.now(), replace=replace)
+            verified, aside, target = result.verified, result.aside, describe(store)
         else:
-            done = restoring.restore(file, folder, by=_user(), now=session.now(), replace=replace)
-            verified, aside = done.verified, done.aside
+            result = restoring.restore(file, data_dir, by=_user(), now=session.now(), replace=replace)
+            verified, aside = result.verified, result.aside
     except StoreError as error:
-        hint = "--replace moves it aside" if "holds a database" in str(error) else ""
+        hint = "use --replace to move it aside" if "holds a database" in str(error) else ""
         raise BadEnvironment(str(error), hint=hint) from None
     except OSError as error:
         raise BadEnvironment(f"{error.filename or file}: {(error.strerror or str(error)).lower()}") from None
-    if form:
+    if output_format:
         emit_json(
             {
                 "file": str(file.absolute()),
-                "data": None if verify_only else str(folder),
+                "data": None if verify_only else str(data_dir),
                 "aside": None if aside is None else str(aside),
                 "schema": verified.schema,
                 "revision": verified.revision,
@@ -170,9 +176,9 @@ def restore(
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
     if verified.from_postgres and not verify_only:
-        say("This backup is from PostgreSQL. No server may use the old database again, or jobs run twice.")
-        if not (folder / "secrets" / "key").exists():
-            say(safe(f"Its secrets need the key of its servers: copy their file secrets/key to {folder}/secrets."))
+        say("This backup is from PostgreSQL. Never run a server on the old database again, or jobs will run twice.")
+        if not (data_dir / "secrets" / "key").exists():
+            say(safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets."))
     if not verify_only:
         start = "rmctl server" if store is None else "rmctl server --store URL"
         say(f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")

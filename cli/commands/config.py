@@ -1,4 +1,4 @@
-"""`rmctl config`: the users of a server, and the contexts of this client."""
+"""`rmctl config`: manages the server's users and this client's contexts."""
 
 from __future__ import annotations
 
@@ -21,29 +21,29 @@ from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import World
 
 app = command_group()
-Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the user, as recorded in the audit log")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="user name, as recorded in the audit log")]
 ContextName = Annotated[str, typer.Argument(metavar="NAME", help="name of the context")]
 Role = Annotated[str, typer.Option("--role", metavar="ROLE", help="viewer, operator or admin")]
 Lifetime = Annotated[str, typer.Option("--ttl", metavar="DURATION", help="lifetime [default: unlimited]")]
 SERVER_NAME = "server.rmctl"
-"""A name in every server certificate, whatever the address of the server is."""
+"""A name included in every server certificate, regardless of the server's address."""
 LOCAL = "local"
-"""`rmctl config use local` selects no context: the socket in the default data folder."""
+"""`rmctl config use local` clears the current context, which selects the socket in the default data directory."""
 
 
 @app.command("token")
 def token(context: typer.Context, name: Name, role: Role, ttl: Lifetime = "") -> int:
-    """Create and print an API token. The user's previous token stops working.
+    """Create and print an API token. The user's previous token is revoked.
 
     With -p PROJECT, which can be repeated, the token is limited to those projects.
     """
     session: Session = context.obj
-    form = session.output("json")
-    answer = _issue(session, name, role, ttl, _named_projects(session))
-    if form:
-        emit_json(answer)
+    output_format = session.output("json")
+    response = _issue_credential(session, name, role, ttl, _named_projects(session))
+    if output_format:
+        emit_json(response)
     else:
-        out(safe(str(answer["token"])))
+        out(safe(str(response["token"])))
     return 0
 
 
@@ -63,9 +63,9 @@ def certificate(
     session.output()
     if to.exists():
         raise UsageProblem(f"{to}: already exists")
-    answer = _issue(session, name, role, ttl, _named_projects(session), certificate=True)
-    write_private(to, answer["key"] + answer["certificate"])
-    out(f"certificate and key of {safe(name)} ({role}) written to {to}")
+    response = _issue_credential(session, name, role, ttl, _named_projects(session), certificate=True)
+    write_private(to, response["key"] + response["certificate"])
+    out(f"certificate and key for {safe(name)} ({role}) written to {to}")
     return 0
 
 
@@ -73,22 +73,22 @@ def certificate(
 def users(context: typer.Context) -> int:
     """List the users with their roles, tokens and certificates."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "jsonpath")
-    answer = session.client.get(paths.USERS)
-    if form:
-        emit(answer, form)
+    output_format = session.output("json", "yaml", "jsonpath")
+    response = session.client.get(paths.USERS)
+    if output_format:
+        emit(response, output_format)
         return 0
-    if not answer["items"]:
-        say("no users; `rmctl config token NAME --role ROLE` adds one")
+    if not response["items"]:
+        say("no users; add one with `rmctl config token NAME --role ROLE`")
         return 0
     world = World(session.now())
     rows = [
-        (one["name"], one["role"], one["shows"], world.age(one["createdAt"]), one.get("expiresAt", "-"))
-        for one in answer["items"]
+        (user["name"], user["role"], user["shows"], world.age(user["createdAt"]), user.get("expiresAt", "-"))
+        for user in response["items"]
     ]
     table: list[tuple[str, ...]] = [("NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"), *rows]
-    if any("projects" in one for one in answer["items"]):
-        column = ["PROJECTS", *(",".join(one.get("projects", ["<all>"])) for one in answer["items"])]
+    if any("projects" in user for user in response["items"]):
+        column = ["PROJECTS", *(",".join(user.get("projects", ["<all>"])) for user in response["items"])]
         table = [(*row, cell) for row, cell in zip(table, column, strict=True)]
     out_lines(lines(table))
     return 0
@@ -106,7 +106,7 @@ def revoke(context: typer.Context, name: Name) -> int:
 
 @app.command("authority")
 def authority(context: typer.Context) -> int:
-    """Print the certificate of the server's CA, as PEM."""
+    """Print the server's CA certificate in PEM format."""
     session: Session = context.obj
     session.output()
     out_lines(str(session.client.get(paths.AUTHORITY)["pem"]).splitlines())
@@ -121,42 +121,42 @@ def kubeconfig(
     ttl: Lifetime = "",
     limited: Annotated[bool, typer.Option("--limited", help="limit the token to the projects given with -p")] = False,
 ) -> int:
-    """Print a kubeconfig with a new token. The user's previous token, and a kubeconfig with it, stop working."""
+    """Print a kubeconfig with a new token. This revokes the user's previous token and any kubeconfig that uses it."""
     session: Session = context.obj
     session.output()
     projects = _named_projects(session)
     if limited and not projects:
         raise UsageProblem("--limited: requires at least one -p PROJECT")
     listener = _tcp_address(session)
-    answer = _issue(session, name, role, ttl, projects if limited else [])
-    text = _kubeconfig(listener, name, str(answer["token"]), _authority(session), session.project)
+    response = _issue_credential(session, name, role, ttl, projects if limited else [])
+    text = _kubeconfig(listener, name, str(response["token"]), _authority(session), session.project)
     out_lines(text.splitlines())
-    say("It contains a token: store it in a file that only you can read.")
+    say("This kubeconfig contains a token: store it in a file that only you can read.")
     if projects and not limited:
         say("The token is valid for all projects: -p only sets the default namespace. Add --limited to limit it.")
-    if answer.get("replaced"):
-        say(f"The previous token of {safe(name)} has stopped working, and so has a kubeconfig with it.")
-        say("To keep one kubeconfig for each machine, give each a name of its own with --name.")
+    if response.get("replaced"):
+        say(f"The previous token for {safe(name)} has been revoked; kubeconfigs that use it no longer work.")
+        say("To use a separate kubeconfig per machine, give each one a different --name.")
     return 0
 
 
 @app.command("contexts")
 def contexts(context: typer.Context) -> int:
-    """List the contexts. A star marks the current one."""
+    """List the contexts. An asterisk marks the current context."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "jsonpath")
+    output_format = session.output("json", "yaml", "jsonpath")
     document = _read_contexts()
     current = document.get("current-context")
-    found = sorted(document.get("contexts", {}).items())
-    if form:
-        emit(listed([_public_fields(name, entry, current) for name, entry in found]), form)
+    entries = sorted(document.get("contexts", {}).items())
+    if output_format:
+        emit(listed([_public_fields(name, entry, current) for name, entry in entries]), output_format)
         return 0
-    if not found:
-        say("no contexts; `rmctl config add NAME --address ADDRESS` adds one")
+    if not entries:
+        say("no contexts; add one with `rmctl config add NAME --address ADDRESS`")
         return 0
     rows = [
         ("*" if name == current else "", name, str(entry.get("server", "-")), str(entry.get("project", "-")))
-        for name, entry in found
+        for name, entry in entries
     ]
     out_lines(lines([("", "NAME", "SERVER", "PROJECT"), *rows]))
     return 0
@@ -167,20 +167,20 @@ def add(
     context: typer.Context,
     name: ContextName,
     address: Annotated[
-        str, typer.Option("--address", metavar="ADDRESS", help="address of the server: https://HOST:PORT or unix:PATH")
+        str, typer.Option("--address", metavar="ADDRESS", help="server address: https://HOST:PORT or unix:PATH")
     ],
     token_file: Annotated[Path | None, typer.Option(metavar="FILE", help="file that contains the token")] = None,
     certificate_file: Annotated[
-        Path | None, typer.Option("--certificate", metavar="FILE", help="client certificate and key, PEM")
+        Path | None, typer.Option("--certificate", metavar="FILE", help="client certificate and key in PEM format")
     ] = None,
     authority_file: Annotated[
-        Path | None, typer.Option("--authority", metavar="FILE", help="certificate of the server's CA, PEM")
+        Path | None, typer.Option("--authority", metavar="FILE", help="server's CA certificate in PEM format")
     ] = None,
     default_project: Annotated[
         str, typer.Option("--default-project", metavar="NAME", help="project to use with this context")
     ] = "",
 ) -> int:
-    """Add a context: a name for a server, with the credentials for it."""
+    """Add a context: a named server address and its credentials."""
     session: Session = context.obj
     session.output()
     parse_address(address)
@@ -190,7 +190,7 @@ def add(
     if token_file is not None:
         entry["token"] = read_token(token_file)
         if not entry["token"]:
-            raise UsageProblem(f"--token-file {token_file}: is empty")
+            raise UsageProblem(f"--token-file {token_file}: the file is empty")
     for key, path in (("certificate", certificate_file), ("authority", authority_file)):
         if path is not None:
             entry[key] = str(path.absolute())
@@ -204,7 +204,7 @@ def add(
 
 @app.command("use")
 def use(context: typer.Context, name: ContextName) -> int:
-    """Select the context for later calls; `local` is the server of this machine."""
+    """Select the context for subsequent commands. Use `local` for the server on this machine."""
     session: Session = context.obj
     session.output()
     document = _read_contexts()
@@ -217,7 +217,7 @@ def use(context: typer.Context, name: ContextName) -> int:
         raise _unknown_context(name)
     if document.pop("current-context", None) is not None:
         _write_contexts(document)
-    out("using the server of this machine")
+    out("using the local server")
     return 0
 
 
@@ -233,12 +233,12 @@ def remove(context: typer.Context, name: ContextName) -> int:
     if current:
         del document["current-context"]
     _write_contexts(document)
-    out(f"context {safe(name)} removed" + ("; rmctl uses the server of this machine" if current else ""))
+    out(f"context {safe(name)} removed" + ("; now using the local server" if current else ""))
     return 0
 
 
 def _kubeconfig(listener: str, user: str, token: str, authority: str, project: str) -> str:
-    """A kubeconfig. kubectl sends no token over plain HTTP, so the address contains it there too."""
+    """Render a kubeconfig. kubectl sends no bearer token over plain HTTP, so there it is also embedded in the URL."""
     secure = listener.startswith("https://")
     cluster: dict[str, Any] = {"server": listener}
     account: dict[str, Any] = {"token": token}
@@ -252,7 +252,7 @@ def _kubeconfig(listener: str, user: str, token: str, authority: str, project: s
     else:
         cluster["server"] = listener.replace("://", f"://{user}:{token}@", 1)
     quoted = {key: json.dumps(value) for key, value in {**cluster, **account}.items()}
-    name = json.dumps(user)  # a name such as 2026 or no is not text without quotes
+    name = json.dumps(user)  # unquoted, a name such as 2026 or no is not a YAML string
     return "\n".join(
         [
             "apiVersion: v1",
@@ -274,12 +274,12 @@ def _kubeconfig(listener: str, user: str, token: str, authority: str, project: s
 
 
 def _named_projects(session: Session) -> list[str]:
-    """The projects on the command line. The default project of a context does not limit a new token."""
+    """Return the projects passed on the command line. A context's default project does not restrict a new token."""
     flags = session.flags
     return [] if flags.project is None else [*flags.earlier_projects, flags.project]
 
 
-def _issue(
+def _issue_credential(
     session: Session, name: str, role: str, ttl: str, projects: list[str], *, certificate: bool = False
 ) -> dict[str, Any]:
     body: dict[str, Any] = {"name": name, "role": role, "certificate": certificate}
@@ -291,9 +291,11 @@ def _issue(
 
 
 def _tcp_address(session: Session) -> str:
-    """The address of a TCP listener, with TLS if possible. Raises BadEnvironment if the server has none."""
-    found = [str(one) for one in session.client.get(paths.SERVER).get("listeners") or ()]
-    chosen = next((one for scheme in ("https://", "http://") for one in found if one.startswith(scheme)), None)
+    """Return a TCP listener's address, preferring TLS. Raises BadEnvironment if the server has no TCP listener."""
+    listeners = [str(listener) for listener in session.client.get(paths.SERVER).get("listeners") or ()]
+    chosen = next(
+        (listener for scheme in ("https://", "http://") for listener in listeners if listener.startswith(scheme)), None
+    )
     if chosen is None:
         raise BadEnvironment(
             "the server has no TCP listener, which kubectl needs",
@@ -302,21 +304,21 @@ def _tcp_address(session: Session) -> str:
     return reachable_address(chosen, session.address)
 
 
-def reachable_address(listener: str, called: Address) -> str:
-    """The listener's address; if it listens everywhere, with the host name by which this call reached the server."""
+def reachable_address(listener: str, server: Address) -> str:
+    """Return the listener's address, replacing a wildcard host with the name that this client used for the server."""
     import socket
 
-    host = socket.gethostname() if called.is_local else called.host
-    for anywhere in ("://0.0.0.0:", "://[::]:"):
-        listener = listener.replace(anywhere, f"://{host}:")
+    host = socket.gethostname() if server.is_local else server.host
+    for wildcard in ("://0.0.0.0:", "://[::]:"):
+        listener = listener.replace(wildcard, f"://{host}:")
     return listener
 
 
 def _authority(session: Session) -> str:
     try:
         return str(session.client.get(paths.AUTHORITY)["pem"])
-    except ServerRefused as refused:
-        if refused.code != 404:
+    except ServerRefused as error:
+        if error.code != 404:
             raise
         return ""
 
@@ -326,11 +328,11 @@ def _unknown_context(name: str) -> UsageProblem:
 
 
 def _public_fields(name: str, entry: dict[str, Any], current: object) -> dict[str, Any]:
-    """A context without its token."""
-    shown: dict[str, Any] = {
+    """Return a context's fields, omitting the token."""
+    fields: dict[str, Any] = {
         key: entry[key] for key in ("server", "project", "certificate", "authority") if key in entry
     }
-    return {"name": name, "current": name == current, **shown}
+    return {"name": name, "current": name == current, **fields}
 
 
 def _read_contexts() -> dict[str, Any]:
@@ -345,14 +347,14 @@ def _read_contexts() -> dict[str, Any]:
 
 
 def _write_contexts(document: dict[str, Any]) -> None:
-    """Write the contexts as TOML, whose strings may be written as in JSON."""
+    """Write the contexts as TOML. JSON string literals are also valid in TOML."""
     text = [f"current-context = {json.dumps(document['current-context'])}"] if document.get("current-context") else []
     for name, entry in document.get("contexts", {}).items():
         text += ["", f"[contexts.{json.dumps(name)}]"]
         text += [f"{key} = {json.dumps(value)}" for key, value in entry.items()]
     path = contexts_file()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    beside = path.with_name(path.name + ".new")
-    beside.unlink(missing_ok=True)
-    write_private(beside, "\n".join(text) + "\n")
-    beside.replace(path)
+    temp_path = path.with_name(path.name + ".new")
+    temp_path.unlink(missing_ok=True)
+    write_private(temp_path, "\n".join(text) + "\n")
+    temp_path.replace(path)

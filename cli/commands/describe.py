@@ -1,4 +1,4 @@
-"""`rmctl describe` and `rmctl why`: the details of a resource, and the causes of its state."""
+"""`rmctl describe` and `rmctl why`: show a resource's details and explain its state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MAX_EFFECTS = 10
 
 
 class Keeper(NamedTuple):
-    """The owner of a finalizer does the cleanup that a deletion waits for, and removes it once the condition is met."""
+    """A finalizer's owner, which performs the cleanup, and the condition under which it removes the finalizer."""
 
     owner: str
     condition: str
@@ -38,7 +38,7 @@ class Keeper(NamedTuple):
 KEEPERS = {
     "rmctl/jobs": Keeper("the bundle or node service", "all of its jobs are deleted"),
     "rmctl/services": Keeper("the node", "the node services on it have stopped"),
-    "rmctl/instance": Keeper("the job", "none of its instances can be alive"),
+    "rmctl/instance": Keeper("the job", "none of its instances can still be running"),
     "rmctl/effects": Keeper("the server", "none of its effects is pending"),
 }
 UNKNOWN_KEEPER = Keeper("another manager", "that manager removes it")
@@ -48,19 +48,19 @@ def describe(
     context: typer.Context,
     what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME or KIND/NAME")],
     effective: Annotated[
-        bool, typer.Option("--effective", help="the spec with its defaults, and the source of each value")
+        bool, typer.Option("--effective", help="show the spec with defaults applied, and each value's source")
     ] = False,
 ) -> int:
     """Show the details, conditions, effects, children and events of a resource."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
-    for number, target in enumerate(named_targets(what, session.kind)):
+    output_format = session.output("json", "yaml")
+    for index, target in enumerate(named_targets(what, session.kind)):
         (summary,) = fetch_summaries(session, [target], {}, whole=True)
         report = _find_report(session, target)
-        if form:
-            emit(_with_records(session, target, summary.document, report), form)
+        if output_format:
+            emit(_with_records(session, target, summary.document, report), output_format)
             continue
-        if number:
+        if index:
             out()
         _print_resource(session, target, summary, report, effective=effective)
     return 0
@@ -72,13 +72,13 @@ def why(
 ) -> int:
     """Explain the current state of a resource. Every suggestion has been checked by the placer."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
-    for number, target in enumerate(named_targets(what, session.kind)):
+    output_format = session.output("json", "yaml")
+    for index, target in enumerate(named_targets(what, session.kind)):
         report = _get_report(session, target)
-        if form:
-            emit(report, form)
+        if output_format:
+            emit(report, output_format)
             continue
-        if number:
+        if index:
             out()
         out(safe(str(report.get("sentence") or "")))
         if report.get("sections"):
@@ -93,22 +93,22 @@ def _get_report(session: Session, target: Target) -> Document:
 
 
 def _find_report(session: Session, target: Target) -> Document:
-    """Empty if the caller may not read it, or if the resource has just been removed."""
+    """Return the `why` report, or an empty dict if the caller may not read it or the resource was just deleted."""
     try:
         return _get_report(session, target) if _may_ask_why(session, target) else {}
-    except ServerRefused as refusal:
-        if refusal.code == 404:
+    except ServerRefused as error:
+        if error.code == 404:
             return {}
         raise
 
 
 def _may_ask_why(session: Session, target: Target) -> bool:
-    """A token that is limited to projects can only read nodes and pools."""
+    """A project-scoped token can read nodes and pools, but not their `why` reports."""
     return target.kind.namespaced or not session.client.is_limited
 
 
 def _with_records(session: Session, target: Target, document: Document, report: Document) -> Document:
-    """The document with its effects, runs, events and related resources, for programs."""
+    """Return the document with its effects, runs, events and related resources, for machine-readable output."""
     names = {section["id"]: [row[0] for row in section["rows"]] for section in report.get("details", ())}
     records = {
         "effects": _effects(session, document),
@@ -126,13 +126,13 @@ def _effects(session: Session, document: Document) -> list[Document]:
 
 
 def _runs(session: Session, document: Document) -> list[Document]:
-    """Workflow runs, which only custom kinds have."""
+    """Return the resource's workflow runs. Only custom kinds have any."""
     uid, is_built_in = str(metadata(document).get("uid", "")), find_kind(document["kind"]) is not None
     return list(session.client.get(paths.RUNS, {"uid": uid}).get("items", ())) if uid and not is_built_in else []
 
 
 def _print_resource(session: Session, target: Target, summary: Summary, report: Document, *, effective: bool) -> None:
-    """Everything specific to the kind comes from the server. An older one sends neither facts nor details."""
+    """Print a resource. Kind-specific content comes from the server; older servers omit facts and details."""
     document, world = summary.document, World(session.now())
     meta, details = metadata(document), report.get("details", ())
     generation = f"{meta.get('generation', 0)}, observed {status(document).get('observedGeneration', 0)}"
@@ -146,8 +146,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     _section("Runs", lines([run_cells(run, world) for run in _runs(session, document)]))
     for owner in meta.get("ownerReferences") or ():
         out(safe(f"Owner       {owner.get('kind')}/{owner.get('name')}"))
-    if waits := _finalizer_rows(document, world):
-        _section("Waits for", lines(waits))
+    if finalizers := _finalizer_rows(document, world):
+        _section("Waiting for", lines(finalizers))
     else:
         _print_sections(session, [section for section in details if section["id"] == "children"])
         if meta.get("finalizers"):
@@ -164,7 +164,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
 
 
 def _pairs(facts: Iterable[Document]) -> list[tuple[str, str]]:
-    """The cells of the two-column grid. Blank cells give each wide fact its own line."""
+    """Lay out the cells of the two-column grid, padding with blanks so that each wide fact gets its own line."""
     blank, pairs = ("", ""), list[tuple[str, str]]()
     for fact in facts:
         pair = (fact["label"], fact["text"])
@@ -190,30 +190,31 @@ def _section(heading: str, escaped_lines: Sequence[str]) -> None:
 
 
 def _aligned(rows: Sequence[Any]) -> list[str]:
-    """A row is a list of cells, or a line of text."""
+    """Align rows in columns. Each row is a list of cells or a single line of text."""
     cells = [[str(cell) for cell in row] if isinstance(row, list) else [str(row)] for row in rows]
     width = max(map(len, cells), default=0)
     return lines([row + [""] * (width - len(row)) for row in cells])
 
 
 def _print_steps(session: Session, steps: Iterable[str]) -> None:
-    for number, step in enumerate(steps):
-        out(safe(f"{'      ' if number else 'Next: '}{session.scope_commands(step)}"))
+    for index, step in enumerate(steps):
+        out(safe(f"{'      ' if index else 'Next: '}{session.scope_commands(step)}"))
 
 
 def _finalizer_rows(document: Document, world: World) -> list[tuple[str, ...]]:
-    """Finalizer, owner, age of the deletion and condition; empty unless the resource is being deleted."""
+    """Return (finalizer, owner, time since deletion, condition) rows if the resource is being deleted."""
     age = world.since(metadata(document).get("deletionTimestamp"))
     if age is None:
         return []
-    found = ((str(name), KEEPERS.get(name, UNKNOWN_KEEPER)) for name in metadata(document).get("finalizers") or ())
+    finalizers = ((str(name), KEEPERS.get(name, UNKNOWN_KEEPER)) for name in metadata(document).get("finalizers") or ())
     return [
-        (name, f"kept by {owner}", format_duration(age), f"until {condition}") for name, (owner, condition) in found
+        (name, f"held by {owner}", format_duration(age), f"until {condition}")
+        for name, (owner, condition) in finalizers
     ]
 
 
 def _deletion_steps(document: Document) -> list[str]:
-    """The commands for a deletion that does not finish; empty unless the resource is being deleted."""
+    """Suggest commands for a stuck deletion, if the resource is being deleted."""
     if metadata(document).get("deletionTimestamp") is None:
         return []
     name = title(document)

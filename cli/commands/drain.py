@@ -1,4 +1,4 @@
-"""`rmctl drain`, `rmctl evict` and `rmctl uncordon`: empty nodes, and open them again."""
+"""`rmctl drain`, `rmctl evict` and `rmctl uncordon`: empty nodes, and make them schedulable again."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from rmctl.resources.names import JobKey
 STRATEGIES = ("stopThenStart", "overlap", "handover")
 CANCELLED = "Cancelled"
 SELF_EXPLANATORY = ("LastReady", "RunningToCompletion")
-"""Obstacles whose reason reads as a sentence about the job, without its status."""
+"""Obstacles whose reason is a complete statement about the job and needs no status prefix."""
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
-Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the drain has ended, and show its progress")]
+Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="wait for the drain to finish, showing its progress")]
 
 
 class NotDrained(Stalled):
-    """At least one node was not drained; `problems` has a line for each."""
+    """At least one node was not drained. `problems` has one line per node."""
 
     def __init__(self, problems: Sequence[str], *, hint: str = "") -> None:
         super().__init__(problems[0], hint=hint)
@@ -49,15 +49,14 @@ class NotDrained(Stalled):
 def drain(
     context: typer.Context,
     names: Annotated[list[str] | None, typer.Argument(metavar="[NODE...]", help="nodes")] = None,
-    selector: Annotated[
-        str, typer.Option("-l", "--selector", metavar="SELECTOR", help="all nodes with these labels")
-    ] = "",
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit of the drain")] = "10m",
+    selector: Annotated[str, typer.Option("-l", "--selector", metavar="SELECTOR", help="select nodes by label")] = "",
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for the drain")] = "10m",
     force: Annotated[
-        bool, typer.Option("--force", help="also move the last ready job, and evict the jobs left at the timeout")
+        bool,
+        typer.Option("--force", help="also move the last ready job, and evict any jobs that remain at the timeout"),
     ] = False,
     reason: Annotated[
-        str, typer.Option("--reason", metavar="TEXT", help="reason, shown with the node; required with --force")
+        str, typer.Option("--reason", metavar="TEXT", help="reason to show in the node's status; required with --force")
     ] = "",
     strategy: Annotated[
         list[str] | None,
@@ -67,20 +66,20 @@ def drain(
         ),
     ] = None,
     keep_node: Annotated[
-        bool, typer.Option("--keep-node", help="do not terminate the machine; one that registered itself never is")
+        bool, typer.Option("--keep-node", help="do not terminate the machine (self-registered ones never are)")
     ] = False,
     dry_run: Annotated[
-        str, typer.Option("--dry-run", metavar="server", help="show where each job would go, and change nothing")
+        str, typer.Option("--dry-run", metavar="server", help="show where each job would go, without changing anything")
     ] = "",
     wait: Wait = True,
 ) -> int:
-    """Close nodes to new jobs, and move their jobs to other nodes. Exits 8 if jobs are left when the time is up.
+    """Cordon nodes and move their jobs to other nodes. Exits 8 if any jobs remain at the timeout.
 
-    Run-to-completion jobs are left to finish. Machines of elastic tiers are terminated once they are empty.
-    `rmctl uncordon` cancels a drain, Ctrl-C does not.
+    Run-to-completion jobs are allowed to finish. Instances in elastic tiers are terminated once they are empty.
+    Use `rmctl uncordon` to cancel a drain; Ctrl-C does not cancel it.
     """
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
         raise UsageProblem(f'--dry-run "{dry_run}": must be server')
     if force and not reason.strip():
@@ -98,103 +97,108 @@ def drain(
     if unknown:
         raise UsageProblem(f'--strategy "{min(unknown)}=…": no such job on {", ".join(body["nodes"])}')
     if dry_run:
-        if form in ("json", "yaml"):
-            emit(preview, form)
+        if output_format in ("json", "yaml"):
+            emit(preview, output_format)
         else:
             _print_preview(preview)
         return 0 if all(job["fits"] for job in preview["jobs"]) else NO_PLACE
-    _warn_of_jobs(preview)
-    return _start(session, body, form, wait=wait)
+    _print_job_warnings(preview)
+    return _start(session, body, output_format, wait=wait)
 
 
 def evict(
     context: typer.Context,
     names: Names,
     reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason for the audit log")],
-    yes: Annotated[bool, typer.Option("--yes", help="do not ask; required without a terminal")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="skip the confirmation prompt; required without a terminal")
+    ] = False,
     wait: Wait = True,
 ) -> int:
-    """End all jobs of nodes now, and close the nodes. The jobs start elsewhere by their failure policy.
+    """Cordon nodes and terminate all their jobs now. Jobs restart elsewhere according to their failure policy.
 
-    Machines of elastic tiers are terminated at once.
+    Instances in elastic tiers are terminated immediately.
     """
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if not reason.strip():
-        raise UsageProblem("--reason requires a text, which is recorded in the audit log")
+        raise UsageProblem("--reason must not be empty; it is recorded in the audit log")
     evicted = [target.name for target in nodes(names)]
     body = {"nodes": evicted, "timeoutMs": 0, "force": True, "reason": reason}
-    ending = [(f"{job['job']} on {job['node']}") for job in _preview(session, body)["jobs"]]
-    for line in ending:
-        say(f"ends {line}")
+    affected = [(f"{job['job']} on {job['node']}") for job in _preview(session, body)["jobs"]]
+    for line in affected:
+        say(f"will terminate {line}")
     if not yes:
         if not sys.stdin.isatty():
-            raise UsageProblem("evict ends jobs: without a terminal it requires --yes")
-        if not typer.confirm(f"End {counted(len(ending), 'job')} on {', '.join(evicted)}?", err=True):
+            raise UsageProblem("evict terminates jobs; pass --yes to confirm when not running in a terminal")
+        if not typer.confirm(f"Terminate {counted(len(affected), 'job')} on {', '.join(evicted)}?", err=True):
             say("nothing was changed")
             return 0
-    return _start(session, body, form, wait=wait)
+    return _start(session, body, output_format, wait=wait)
 
 
 def uncordon(
     context: typer.Context,
     names: Names,
     abort_moves: Annotated[
-        bool, typer.Option("--abort-moves", help="also abort the moves that have begun, if their jobs still run here")
+        bool, typer.Option("--abort-moves", help="also abort migrations in progress whose jobs are still on the node")
     ] = False,
     dry_run: Annotated[
-        str, typer.Option("--dry-run", metavar="server", help="show what becomes of each job, and change nothing")
+        str, typer.Option("--dry-run", metavar="server", help="show the effect on each job, without changing anything")
     ] = "",
 ) -> int:
-    """Place jobs on nodes again. Cancels the drain of a node; moves that have begun are completed."""
+    """Mark nodes as schedulable again. Cancels any drain; migrations already in progress run to completion."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
         raise UsageProblem(f'--dry-run "{dry_run}": must be server')
     targets = nodes(names)
     body = {"nodes": [target.name for target in targets], **({"abortMoves": True} if abort_moves else {})}
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
-    answer = session.client.send("POST", paths.UNCORDON, body, query=query)
-    if form:
-        jobs = {item["node"]: item["jobs"] for item in answer["items"]}
-        found = [{**fetch(session, one), **({"jobs": jobs[one.name]} if jobs.get(one.name) else {})} for one in targets]
-        emit_all(found, form)
+    response = session.client.send("POST", paths.UNCORDON, body, query=query)
+    if output_format:
+        jobs = {item["node"]: item["jobs"] for item in response["items"]}
+        documents = [
+            {**fetch(session, target), **({"jobs": jobs[target.name]} if jobs.get(target.name) else {})}
+            for target in targets
+        ]
+        emit_all(documents, output_format)
         return 0
-    for item in answer["items"]:
+    for item in response["items"]:
         out(f"node/{safe(item['node'])} {'would be ' if dry_run else ''}uncordoned")
         out_lines(f"  {line}" for line in lines([(job["job"], job["message"]) for job in item["jobs"]]))
     return 0
 
 
-def _strategies(asked: Sequence[str]) -> dict[str, Any]:
-    """The fields `strategy` and `strategies` for `STRATEGY` and `JOB=STRATEGY`."""
-    found: dict[str, Any] = {}
-    for text in asked:
+def _strategies(values: Sequence[str]) -> dict[str, Any]:
+    """Convert `STRATEGY` and `JOB=STRATEGY` values to the `strategy` and `strategies` request fields."""
+    fields: dict[str, Any] = {}
+    for text in values:
         job, equals, strategy = text.rpartition("=")
         if strategy not in STRATEGIES:
             raise UsageProblem(f'--strategy "{text}": must be one of {", ".join(STRATEGIES)}, or JOB=STRATEGY')
         if not equals:
-            found["strategy"] = strategy
+            fields["strategy"] = strategy
             continue
         key = JobKey(*job_words(job, None))
         if not key.job:
             raise UsageProblem(f'--strategy "{text}": expected BUNDLE/ROLE/JOB or BUNDLE/JOB before the equals sign')
-        found["strategies"] = {**found.get("strategies", {}), key.people: strategy}
-    return found
+        fields["strategies"] = {**fields.get("strategies", {}), key.people: strategy}
+    return fields
 
 
 def _targets(session: Session, names: Sequence[str], selector: str) -> list[Target]:
     if names and selector:
-        raise UsageProblem("name nodes, or select them with -l SELECTOR, but not both")
+        raise UsageProblem("specify either node names or -l SELECTOR, not both")
     if not names and not selector:
-        raise UsageProblem("name nodes, or select them with -l SELECTOR", hint="rmctl drain --help")
+        raise UsageProblem("specify node names or -l SELECTOR", hint="rmctl drain --help")
     if names:
         return nodes(names)
     selected = fetch_all(session, NODE, {"labelSelector": selector}).items
-    found = [Target(NODE, str(metadata(node)["name"])) for node in selected]
-    if not found:
-        raise UsageProblem(f'-l "{selector}": no node has these labels', hint="rmctl get nodes -o wide")
-    return found
+    matches = [Target(NODE, str(metadata(node)["name"])) for node in selected]
+    if not matches:
+        raise UsageProblem(f'-l "{selector}": no nodes match this selector', hint="rmctl get nodes -o wide")
+    return matches
 
 
 def _preview(session: Session, body: Mapping[str, Any]) -> Document:
@@ -204,86 +208,90 @@ def _preview(session: Session, body: Mapping[str, Any]) -> Document:
 def _print_preview(preview: Document) -> None:
     rows = []
     for job in preview["jobs"]:
-        fate = f"moves to {job['target']}" if job["target"] else "stays" if not job["fits"] else job["reason"]
+        outcome = (
+            f"would move to {job['target']}" if job["target"] else "would stay" if not job["fits"] else job["reason"]
+        )
         detail = job["reason"] if job["target"] or not job["fits"] else ""
-        rows.append((str(job["node"]), str(job["job"]), f"{fate}: {detail}" if detail else fate))
+        rows.append((str(job["node"]), str(job["job"]), f"{outcome}: {detail}" if detail else outcome))
     out_lines(lines(rows))
     if not rows:
         out("no jobs would have to move")
-    _warn_of_jobs(preview)
+    _print_job_warnings(preview)
 
 
-def _warn_of_jobs(preview: Document) -> None:
+def _print_job_warnings(preview: Document) -> None:
     for job in preview["jobs"]:
         if job.get("warning"):
             warn(f"{job['job']} {job['warning']}")
 
 
-def _start(session: Session, body: Mapping[str, Any], form: str, *, wait: bool) -> int:
-    answer = session.client.send("POST", paths.DRAIN, dict(body))
-    items = answer["items"]
+def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wait: bool) -> int:
+    response = session.client.send("POST", paths.DRAIN, dict(body))
+    items = response["items"]
     if not wait:
-        if form:
-            emit_all([item["drain"] for item in items], form)
+        if output_format:
+            emit_all([item["drain"] for item in items], output_format)
             return 0
-        words = {"created": "started", "tightened": "made stricter", "unchanged": "runs already"}
+        labels = {"created": "started", "tightened": "tightened", "unchanged": "already in progress"}
         for item in items:
-            out(f"drain/{safe(item['node'])} {words.get(item['outcome'], item['outcome'])}")
+            out(f"drain/{safe(item['node'])} {labels.get(item['outcome'], item['outcome'])}")
         say(session.scope_commands(f"Next: rmctl get drain/{items[0]['node']} -w"))
         return 0
     uids = {str(metadata(item["drain"])["uid"]): str(item["node"]) for item in items}
     try:
-        ended = _follow(session, uids, live=not form)
+        finished = _follow(session, uids, live=not output_format)
     except KeyboardInterrupt:
         first = next(iter(uids.values()))
         say(
             session.scope_commands(
-                f"the drain goes on: rmctl get drain/{first} -w follows it, rmctl uncordon {first} ends it"
+                f"the drain continues; watch with rmctl get drain/{first} -w, or cancel with rmctl uncordon {first}"
             )
         )
         raise
-    if form:
-        emit_all(ended, form)
-    problems = [problem for found in ended if (problem := _problem(found))]
-    for found in ended:
-        if not form and not _problem(found):
-            out(f"node/{safe(str(metadata(found)['name']))} drained")
+    if output_format:
+        emit_all(finished, output_format)
+    problems = [problem for document in finished if (problem := _problem(document))]
+    for document in finished:
+        if not output_format and not _problem(document):
+            out(f"node/{safe(str(metadata(document)['name']))} drained")
     if problems:
-        name = next(str(metadata(found)["name"]) for found in ended if _problem(found))
+        name = next(str(metadata(document)["name"]) for document in finished if _problem(document))
         raise NotDrained(problems, hint=f"rmctl describe drain/{name}")
     return 0
 
 
 def _problem(drain: Document) -> str:
-    """Why a drain that has ended did not empty its node; empty if it did."""
+    """Return why a finished drain did not empty its node, or an empty string if it did."""
     name, state = f"drain/{metadata(drain)['name']}", ready(drain)
     if state.status == "True" and state.reason != CANCELLED:
         return ""
-    found = stalled(drain)
-    return f"{name}: {found.get('message') or state.message}"
+    stall = stalled(drain)
+    return f"{name}: {stall.get('message') or state.message}"
 
 
 def _follow(session: Session, uids: Mapping[str, str], *, live: bool) -> list[Document]:
-    """Print the progress of each job until all of these drains have ended. Returns the drains in their last state."""
-    left, ended = dict(uids), dict[str, Document]()
+    """Print each job's progress until all the drains have finished, and return their final states."""
+    pending, finished = dict(uids), dict[str, Document]()
     progress = open_progress(live=live)
     with progress, closing(watch_all(session, [Topic(DRAIN)], Deadline(None))) as changes:
         for change in changes:
             uid = str(metadata(change.document).get("uid", "")) if change.type != "SYNCED" else ""
-            if uid not in left:
+            if uid not in pending:
                 continue
             if change.type == "DELETED":
-                raise Stalled(f"drain/{left[uid]} was deleted; node/{left[uid]} takes no jobs until it is uncordoned")
+                raise Stalled(
+                    f"drain/{pending[uid]} was deleted; node/{pending[uid]} stays cordoned until you uncordon it"
+                )
             _report(progress, change)
-            if _has_ended(change.document):
-                ended[uid] = change.document
-                progress.finish(f"drain/{left.pop(uid)}", ready(change.document).message)
-            if not left:
+            if _is_finished(change.document):
+                finished[uid] = change.document
+                progress.finish(f"drain/{pending.pop(uid)}", ready(change.document).message)
+            if not pending:
                 break
-    return [ended[uid] for uid in uids]
+    return [finished[uid] for uid in uids]
 
 
-def _has_ended(drain: Document) -> bool:
+def _is_finished(drain: Document) -> bool:
     return READY.reached(drain) or bool(stalled(drain))
 
 

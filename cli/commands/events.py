@@ -1,4 +1,4 @@
-"""`rmctl events`: the events of one resource or of all, newest first."""
+"""`rmctl events`: lists the events of one resource or of all resources, newest first."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.records.messages import shortened
 
 WIDTHS = (4, 7, 20)
-"""Least widths of lines that are printed one at a time."""
+"""Minimum column widths for lines that are printed one at a time."""
 Event = dict[str, Any]
 
 
 def events(
     context: typer.Context,
-    what: Annotated[list[str] | None, typer.Argument(metavar="[KIND NAME]", help="the same as --for")] = None,
-    whose: Annotated[str, typer.Option("--for", metavar="KIND/NAME", help="only events of this resource")] = "",
+    what: Annotated[list[str] | None, typer.Argument(metavar="[KIND NAME]", help="same as --for")] = None,
+    whose: Annotated[str, typer.Option("--for", metavar="KIND/NAME", help="show only this resource's events")] = "",
     all_projects: AllProjects = False,
     watch: Annotated[bool, typer.Option("-w", "--watch", help="print new events until Ctrl-C")] = False,
     limit: Annotated[
@@ -40,7 +40,7 @@ def events(
 ) -> int:
     """List events, newest first; with -w, newest last."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "jsonpath")
+    output_format = session.output("json", "yaml", "jsonpath")
     words = [whose] if whose else what or []
     target = single_target(words, session.kind) if words else None
     if target and all_projects:
@@ -48,24 +48,24 @@ def events(
     project = ALL_PROJECTS if all_projects else ""
     if watch:
         return _print_new_events(session, target, limit, project)
-    found = events_of(session, target, limit, project)
-    if form:
-        emit(listed(found), form)
+    items = events_of(session, target, limit, project)
+    if output_format:
+        emit(listed(items), output_format)
         return 0
-    if found:
-        out_lines(event_lines(found, World(session.now()), whose=target is None, projects=all_projects))
+    if items:
+        out_lines(event_lines(items, World(session.now()), whose=target is None, projects=all_projects))
     else:
         say(f"no events{f' for {target}' if target else ''}")
     if on_terminal() and not (target or all_projects):
-        own = ("", session.project)
+        own_projects = ("", session.project)
         report_others(
-            sum(event.get("project", "") not in own for event in events_of(session, None, limit, ALL_PROJECTS))
+            sum(event.get("project", "") not in own_projects for event in events_of(session, None, limit, ALL_PROJECTS))
         )
     return 0
 
 
 def _print_new_events(session: Session, target: Target | None, limit: int, project: str) -> int:
-    """Prints the newest `limit` events, oldest first, then each new one and each repetition, until interrupted."""
+    """Print the latest `limit` events, oldest first, then follow new and repeated events until interrupted."""
     for event in stream_events(session, target, limit=limit, project=project):
         world, projects = World(session.now()), project == ALL_PROJECTS
         out_lines(event_lines([event], world, whose=target is None, projects=projects, least=WIDTHS))
@@ -74,15 +74,15 @@ def _print_new_events(session: Session, target: Target | None, limit: int, proje
 
 
 def events_of(session: Session, target: Target | None, limit: int, project: str = "") -> list[Event]:
-    """Newest first. `project` is that of the session if empty."""
-    found: list[Event] = session.client.get(paths.EVENTS, _query(session, target, limit, project)).get("items", [])
-    return found
+    """Fetch events, newest first. `project` defaults to the session's project."""
+    items: list[Event] = session.client.get(paths.EVENTS, _query(session, target, limit, project)).get("items", [])
+    return items
 
 
 def newest_revision(session: Session) -> str:
-    """Where `stream_events` begins to print only what happens from now on."""
-    answer = session.client.get(paths.EVENTS, _query(session, None, 1))
-    return str(answer["metadata"]["resourceVersion"])
+    """Return the revision to pass to `stream_events` in order to receive only future events."""
+    response = session.client.get(paths.EVENTS, _query(session, None, 1))
+    return str(response["metadata"]["resourceVersion"])
 
 
 def stream_events(
@@ -94,8 +94,10 @@ def stream_events(
     report: bool = True,
     project: str = "",
 ) -> Iterator[Event]:
-    """Events newer than the revision `after` or else the newest `limit`, oldest first; then new ones for ever.
-    Reconnects to a server that restarts, which it reports on stderr unless `report` is false."""
+    """Yield the events after revision `after` (or the latest `limit` events), oldest first, then follow new ones.
+
+    Reconnects if the server restarts, and reports the outage on stderr if `report` is true.
+    """
     query = {**_query(session, target, limit, project), "watch": "1", **({"resourceVersion": after} if after else {})}
     outage = Outage(session, report=report)
     if after:
@@ -129,18 +131,18 @@ def _query(session: Session, target: Target | None, limit: int, project: str = "
 def event_lines(
     events: Sequence[Event], world: World, *, whose: bool = False, projects: bool = False, least: Sequence[int] = ()
 ) -> list[str]:
-    """Age, severity, type with its count, with `projects` the project, with `whose` the resource, and the message."""
-    rows = [_cells(event, world, whose=whose) for event in events]
+    """Format events as rows of age, severity, type and count, optional project and resource, and message."""
+    rows = [_cells(event, world, show_resource=whose) for event in events]
     if projects:
         rows = [(*row[:3], str(event.get("project") or "-"), *row[3:]) for event, row in zip(events, rows, strict=True)]
     return lines(rows, least=least)
 
 
-def _cells(event: Event, world: World, *, whose: bool) -> tuple[str, ...]:
-    left = (world.age(event.get("lastAt")), str(event.get("severity", "Normal")))
-    resource = (subject(event),) if whose else ()
+def _cells(event: Event, world: World, *, show_resource: bool) -> tuple[str, ...]:
+    leading = (world.age(event.get("lastAt")), str(event.get("severity", "Normal")))
+    resource = (subject(event),) if show_resource else ()
     return (
-        *left,
+        *leading,
         f"{event.get('type', '')}{_repetitions(event, world)}",
         *resource,
         shortened(str(event.get("message", ""))),
@@ -148,8 +150,8 @@ def _cells(event: Event, world: World, *, whose: bool) -> tuple[str, ...]:
 
 
 def _repetitions(event: Event, world: World) -> str:
-    times = integer(event.get("count"))
-    if times < 2:
+    count = integer(event.get("count"))
+    if count < 2:
         return ""
     first = world.since(event.get("firstAt"))
-    return f" (×{times}, first {format_duration(int(first))} ago)" if first is not None else f" (×{times})"
+    return f" (×{count}, first {format_duration(int(first))} ago)" if first is not None else f" (×{count})"

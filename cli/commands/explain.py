@@ -1,4 +1,4 @@
-"""The verbs that describe kinds: explain, schema, api-resources."""
+"""Commands that describe kinds: explain, schema and api-resources."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rmctl.resources.canonical_json import without
 WIDTH = 100
 STEP = re.compile(r"[^.\[\]]+")
 INDEX = re.compile(r"\[[0-9]+\]")
-"""Ignored in a path, so that one can be pasted from an error message."""
+"""List indexes are ignored, so that a path can be pasted from an error message."""
 DEEPEST = 8
 BOUNDS = {
     "minimum": "at least {}",
@@ -41,7 +41,7 @@ APPLIED_METADATA = ("name", "labels", "annotations")
 
 
 class Row(NamedTuple):
-    """One field. `notes` has its default and bounds."""
+    """One field of a schema. `notes` lists its default and bounds."""
 
     name: str
     type: str
@@ -56,62 +56,62 @@ def explain(
     ],
     recursive: Annotated[bool, typer.Option("--recursive", help="include nested fields")] = False,
 ) -> int:
-    """Describe a kind or one of its fields. Built-in kinds need no server."""
+    """Describe a kind or one of its fields. Built-in kinds do not require a server."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
+    output_format = session.output("json", "yaml")
     word, *steps = STEP.findall(INDEX.sub("", path).replace("/", ".")) or [""]
-    kind, found = models(session, word)
-    schema, walked = found.resolved(found.of(kind.name)), kind.name
+    kind, schemas = models(session, word)
+    schema, field_path = schemas.resolved(schemas.of(kind.name)), kind.name
     for step in steps:
-        schema, walked = _field(found, schema, step, walked)
-    if form:
-        emit({"path": walked, "schema": schema}, form)
+        schema, field_path = _field(schemas, schema, step, field_path)
+    if output_format:
+        emit({"path": field_path, "schema": schema}, output_format)
         return 0
-    _print_schema(found, schema, walked, recursive=recursive)
+    _print_schema(schemas, schema, field_path, recursive=recursive)
     return 0
 
 
-def _field(found: Models, schema: Schema, step: str, walked: str) -> tuple[Schema, str]:
-    """The schema and path of a field: of an object, of the items of a list, or of the values of a mapping."""
-    inner, shown = opened(found, schema, walked)
+def _field(schemas: Models, schema: Schema, step: str, path: str) -> tuple[Schema, str]:
+    """Return the schema and path of a field, looking through list items and map values."""
+    inner, inner_path = opened(schemas, schema, path)
     fields = inner.get("properties") or {}
     if step in fields:
-        return found.resolved(fields[step]), f"{shown}.{step}"
-    rest = inner.get("additionalProperties")
-    if isinstance(rest, dict) and not fields:
-        return found.resolved(rest), f"{shown}.{step}"
+        return schemas.resolved(fields[step]), f"{inner_path}.{step}"
+    value_schema = inner.get("additionalProperties")
+    if isinstance(value_schema, dict) and not fields:
+        return schemas.resolved(value_schema), f"{inner_path}.{step}"
     from difflib import get_close_matches
 
-    near = get_close_matches(step, fields, n=1)
-    guess = f" (did you mean {near[0]}?)" if near else ""
-    known = f"fields: {', '.join(fields)}" if fields else f"{shown} has no fields"
-    raise UsageProblem(f'{shown} has no field "{safe(step)}"{guess}', hint=known)
+    matches = get_close_matches(step, fields, n=1)
+    suggestion = f" (did you mean {matches[0]}?)" if matches else ""
+    known = f"fields: {', '.join(fields)}" if fields else f"{inner_path} has no fields"
+    raise UsageProblem(f'{inner_path} has no field "{safe(step)}"{suggestion}', hint=known)
 
 
-def opened(found: Models, schema: Schema, walked: str = "") -> tuple[Schema, str]:
-    """The schema of the object inside lists and alternatives, and its path."""
-    schema = found.resolved(schema)
+def opened(schemas: Models, schema: Schema, path: str = "") -> tuple[Schema, str]:
+    """Unwrap lists and `anyOf` alternatives, and return the inner object's schema and path."""
+    schema = schemas.resolved(schema)
     if schema.get("type") == "array" and isinstance(schema.get("items"), dict):
-        return opened(found, schema["items"], f"{walked}[]")
+        return opened(schemas, schema["items"], f"{path}[]")
     for option in schema.get("anyOf", ()):
-        inner = found.resolved(option)
+        inner = schemas.resolved(option)
         if inner.get("properties") or inner.get("type") == "array":
-            return opened(found, inner, walked)
-    return schema, walked
+            return opened(schemas, inner, path)
+    return schema, path
 
 
-def _print_schema(found: Models, schema: Schema, walked: str, *, recursive: bool) -> None:
-    """Like kubectl, `--recursive` prints an outline without the descriptions of the fields."""
-    out(safe(f"{walked}  {_type(found, schema)}"))
-    for paragraph in (_description(found, schema), _capitalized(_notes(schema))):
+def _print_schema(schemas: Models, schema: Schema, path: str, *, recursive: bool) -> None:
+    """Print a schema. As in kubectl, `--recursive` prints an outline without field descriptions."""
+    out(safe(f"{path}  {_type(schemas, schema)}"))
+    for paragraph in (_description(schemas, schema), _capitalized(_notes(schema))):
         if paragraph:
             out()
             out_lines(_wrapped(paragraph))
-    inner, shown = _object_in(found, schema, walked)
-    rows = list(rows_of(found, inner, "", recursive=recursive))
+    inner, inner_path = _inner_object(schemas, schema, path)
+    rows = list(rows_of(schemas, inner, "", recursive=recursive))
     if rows:
         out()
-        out(safe(f"Fields of {shown}"))
+        out(safe(f"Fields of {inner_path}"))
     for row, line in zip(rows, lines([(row.name, row.type, row.notes) for row in rows]), strict=True):
         out(f"  {line}")
         out_lines(() if recursive else _wrapped(row.description, " " * 6))
@@ -126,46 +126,46 @@ def _capitalized(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _description(found: Models, schema: Schema) -> str:
-    """The description of a field, or else that of its model, on one line."""
-    text = schema.get("description") or _object_in(found, schema)[0].get("description") or ""
+def _description(schemas: Models, schema: Schema) -> str:
+    """Return a field's description on one line, falling back to its model's description."""
+    text = schema.get("description") or _inner_object(schemas, schema)[0].get("description") or ""
     return " ".join(str(text).split())
 
 
-def _object_in(found: Models, schema: Schema, walked: str = "") -> tuple[Schema, str]:
-    """Like `opened`, but it also enters the values of a mapping, whose keys the path shows as `*`."""
-    inner, shown = opened(found, schema, walked)
+def _inner_object(schemas: Models, schema: Schema, path: str = "") -> tuple[Schema, str]:
+    """Like `opened`, but also unwrap map values. The map key appears in the path as `*`."""
+    inner, inner_path = opened(schemas, schema, path)
     values = inner.get("additionalProperties")
     if isinstance(values, dict) and not inner.get("properties"):
-        return opened(found, values, f"{shown}.*")
-    return inner, shown
+        return opened(schemas, values, f"{inner_path}.*")
+    return inner, inner_path
 
 
-def rows_of(found: Models, schema: Schema, above: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
-    """The fields of an object; with `recursive`, each followed by those nested in it."""
+def rows_of(schemas: Models, schema: Schema, prefix: str, *, recursive: bool, depth: int = 0) -> Iterator[Row]:
+    """Yield an object's fields. With `recursive`, each field is followed by its nested fields."""
     for name, field in (schema.get("properties") or {}).items():
-        whole = found.resolved(field)
-        needed = "required" if name in schema.get("required", ()) else ""
-        notes = "; ".join(part for part in (needed, _notes(whole)) if part)
-        yield Row(f"{above}{name}", _type(found, whole), notes, _description(found, whole))
-        inner, shown = _object_in(found, whole, f"{above}{name}")
+        resolved = schemas.resolved(field)
+        required = "required" if name in schema.get("required", ()) else ""
+        notes = "; ".join(part for part in (required, _notes(resolved)) if part)
+        yield Row(f"{prefix}{name}", _type(schemas, resolved), notes, _description(schemas, resolved))
+        inner, inner_path = _inner_object(schemas, resolved, f"{prefix}{name}")
         if recursive and depth < DEEPEST:
-            yield from rows_of(found, inner, f"{shown}.", recursive=True, depth=depth + 1)
+            yield from rows_of(schemas, inner, f"{inner_path}.", recursive=True, depth=depth + 1)
 
 
-def _type(found: Models, schema: Schema) -> str:
-    """The type in short: `integer`, `[string]`, `{string: number}`, `Ready | delete`."""
-    schema = found.resolved(schema)
+def _type(schemas: Models, schema: Schema) -> str:
+    """Return a short type name, such as `integer`, `[string]`, `{string: number}` or `Ready | delete`."""
+    schema = schemas.resolved(schema)
     if "enum" in schema:
         return " | ".join(map(str, schema["enum"]))
     options = schema.get("anyOf")
     if options:
-        return " | ".join(dict.fromkeys(_type(found, option) for option in options))
+        return " | ".join(dict.fromkeys(_type(schemas, option) for option in options))
     match schema.get("type"):
         case "array":
-            return f"[{_type(found, schema.get('items') or {})}]"
+            return f"[{_type(schemas, schema.get('items') or {})}]"
         case "object" if isinstance(schema.get("additionalProperties"), dict):
-            return f"{{string: {_type(found, schema['additionalProperties'])}}}"
+            return f"{{string: {_type(schemas, schema['additionalProperties'])}}}"
         case "string":
             return "time" if schema.get("format") == "date-time" else "string"
         case str(name):
@@ -175,15 +175,15 @@ def _type(found: Models, schema: Schema) -> str:
 
 
 def _notes(schema: Schema) -> str:
-    """The default and the bounds."""
+    """Describe a field's default and bounds."""
     parts = ["not supported"] if schema.get("deprecated") else []
     if schema.get("default") is not None and not isinstance(schema["default"], dict):
         parts.append(f"default {_json(schema['default'])}")
     for key, text in BOUNDS.items():
         if key in schema:
-            above = {"minimum": "exclusiveMinimum", "maximum": "exclusiveMaximum"}.get(key, "")
-            words = EXCLUSIVE_BOUNDS[key] if schema.get(above) is True else text
-            note = words.format(schema[key])
+            exclusive_key = {"minimum": "exclusiveMinimum", "maximum": "exclusiveMaximum"}.get(key, "")
+            template = EXCLUSIVE_BOUNDS[key] if schema.get(exclusive_key) is True else text
+            note = template.format(schema[key])
             parts.append(note.removesuffix("s") if schema[key] == 1 else note)
     return ", ".join(parts)
 
@@ -196,70 +196,70 @@ def schema(
     context: typer.Context,
     word: Annotated[str, typer.Argument(metavar="[KIND]", help="kind [default: all]")] = "",
 ) -> int:
-    """Print the JSON Schema of manifests, without a server."""
+    """Print the JSON Schema for manifests. Does not require a server."""
     session: Session = context.obj
-    form = session.output("json", "yaml") or "json"
+    output_format = session.output("json", "yaml") or "json"
     from rmctl.resources.registry import BY_NAME
 
     if word:
         kind = find_kind(word)
         if kind is None or kind.name not in BY_NAME:
             raise UsageProblem(f'no built-in kind "{word}"', hint=f"kinds: {', '.join(BY_NAME)}")
-        emit({"$schema": SCHEMA_DRAFT, **_manifest(kind.name)}, form)
+        emit({"$schema": SCHEMA_DRAFT, **_manifest(kind.name)}, output_format)
         return 0
     applied = [name for name, kind in BY_NAME.items() if kind.applied]
     definitions: dict[str, Any] = {}
     for name in applied:
-        whole = _manifest(name)
-        definitions |= whole.pop("$defs", {})
-        definitions[name] = whole
+        manifest_schema = _manifest(name)
+        definitions |= manifest_schema.pop("$defs", {})
+        definitions[name] = manifest_schema
     emit(
         {"$schema": SCHEMA_DRAFT, "oneOf": [{"$ref": f"#/$defs/{name}"} for name in applied], "$defs": definitions},
-        form,
+        output_format,
     )
     return 0
 
 
 def _manifest(name: str) -> dict[str, Any]:
-    """The envelope with the spec of a kind."""
+    """Return the schema of a complete manifest for a kind."""
     from rmctl.api.http.openapi.schemas import ENVELOPE, metadata
     from rmctl.resources.registry import BY_NAME
 
     kind = BY_NAME[name]
     spec = kind.spec.model_json_schema(by_alias=True)
-    described = metadata()
+    metadata_schema = metadata()
     fields = (*APPLIED_METADATA, *(("project", "namespace") if kind.namespaced else ()))
-    about = {field: without(described["properties"][field], "nullable") for field in fields}
-    whole: dict[str, Any] = {
+    metadata_fields = {field: without(metadata_schema["properties"][field], "nullable") for field in fields}
+    manifest_schema: dict[str, Any] = {
         "title": name,
         "type": "object",
         "properties": {
             "apiVersion": {"const": API_VERSION, "description": ENVELOPE["apiVersion"]},
             "kind": {"const": name, "description": ENVELOPE["kind"]},
-            "metadata": {**described, "properties": about, "required": ["name"]},
+            "metadata": {**metadata_schema, "properties": metadata_fields, "required": ["name"]},
             "spec": {key: value for key, value in spec.items() if key != "$defs"},
         },
         "required": ["kind", "metadata", "spec"],
     }
-    return {**whole, **({"$defs": spec["$defs"]} if "$defs" in spec else {})}
+    return {**manifest_schema, **({"$defs": spec["$defs"]} if "$defs" in spec else {})}
 
 
 def api_resources(
     context: typer.Context, no_headers: Annotated[bool, typer.Option("--no-headers", help="omit the header")] = False
 ) -> int:
-    """List the kinds that the server has."""
+    """List the kinds that the server supports."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
-    found = [
+    output_format = session.output("json", "yaml", "name")
+    entries = [
         entry
         for entry in session.client.get("/apis/rmctl/v1").get("resources", [])
         if "/" not in str(entry.get("name", "/"))
     ]
-    if form in ("json", "yaml"):
-        emit(listed(found), form)
+    if output_format in ("json", "yaml"):
+        emit(listed(entries), output_format)
         return 0
-    if form == "name":
-        for entry in found:
+    if output_format == "name":
+        for entry in entries:
             out(safe(str(entry["name"])))
         return 0
     rows = [
@@ -270,7 +270,7 @@ def api_resources(
             "yes" if entry.get("namespaced") else "no",
             ",".join(map(str, entry.get("verbs") or ())),
         )
-        for entry in found
+        for entry in entries
     ]
     out_lines(lines(rows if no_headers else [KINDS_HEADER, *rows]))
     return 0

@@ -1,4 +1,4 @@
-"""`rmctl init`: prints a manifest to start from."""
+"""`rmctl init`: prints a starter manifest."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ metadata:
   name: {name}{project}
 spec:
   pool: default                          # rmctl get pools
-  # resiliencePolicy: {{sameNode: forbid}} # a backup copy, on another node
+  # resiliencePolicy: {{sameNode: forbid}} # a backup replica on another node
   jobs:
     - jobName: main
       command: [sh, -c, "echo {name} started; exec sleep infinity"]
@@ -59,12 +59,12 @@ STARTERS = {"bundle": BUNDLE, "pool": POOL, "template": TEMPLATE}
 
 def init(
     context: typer.Context,
-    kind: Annotated[str, typer.Argument(metavar="bundle|pool|template|resource-manager", help="kind of the manifest")],
+    kind: Annotated[str, typer.Argument(metavar="bundle|pool|template|resource-manager", help="kind of manifest")],
     name: Annotated[str, typer.Argument(metavar="NAME", help="name of the resource, or of the custom kind")],
 ) -> int:
-    """Print a manifest to start from.
+    """Print a starter manifest.
 
-    `rmctl init resource-manager NAME` writes the files of a custom kind: its definition, a test and a manifest.
+    `rmctl init resource-manager NAME` scaffolds a custom kind: its definition, a test and a manifest.
     """
     session: Session = context.obj
     session.output()
@@ -72,13 +72,13 @@ def init(
         from rmctl.cli.new_kind import write
 
         return write(Path.cwd(), name)
-    found = find_kind(kind)
-    if found is None or found.name not in STARTERS:
+    resolved = find_kind(kind)
+    if resolved is None or resolved.name not in STARTERS:
         raise UsageProblem(f'"{kind}": must be one of {", ".join(STARTERS)}, resource-manager')
     problem = label_problem(name)
     if problem:
-        raise UsageProblem(messages.BAD_NAME.format(kind=found.name, name=name, problem=problem))
+        raise UsageProblem(messages.BAD_NAME.format(kind=resolved.name, name=name, problem=problem))
     project = f"\n  project: {session.project}" if session.asked_project else ""
-    out(STARTERS[found.name].format(name=name, project=project).rstrip("\n"))
-    say(f"Next: rmctl init {found.name} {name} > {name}.yaml, then rmctl plan -f {name}.yaml")
+    out(STARTERS[resolved.name].format(name=name, project=project).rstrip("\n"))
+    say(f"Next: rmctl init {resolved.name} {name} > {name}.yaml, then rmctl plan -f {name}.yaml")
     return 0

@@ -1,4 +1,4 @@
-"""`rmctl interrupt`: moves jobs away from machines that are to be taken away, or rehearses that."""
+"""`rmctl interrupt`: moves jobs off machines that are about to be reclaimed, or simulates an interruption."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.cli.output.terminal import out, safe, say
 from rmctl.resources.instants import rfc3339, timestamp
 
 KINDS = ("spot-interruption", "rebalance")
-OUTCOMES = {"created": "interrupted", "changed": "interrupted", "unchanged": "is interrupted already"}
+OUTCOMES = {"created": "interrupted", "changed": "interrupted", "unchanged": "already interrupted"}
 
 
 def interrupt(
@@ -27,7 +27,7 @@ def interrupt(
         typer.Option(
             "--kind",
             metavar="KIND",
-            help="spot-interruption, or rebalance for a machine that may be taken away",
+            help="spot-interruption, or rebalance for a machine that may be reclaimed",
         ),
     ] = KINDS[0],
     deadline: Annotated[
@@ -35,19 +35,19 @@ def interrupt(
         typer.Option(
             "--deadline",
             metavar="DURATION|TIME",
-            help="when the machines are taken away, such as 2m [default: unknown]",
+            help="when the machines will be reclaimed, such as 2m [default: unknown]",
         ),
     ] = "",
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason, shown with the node")] = "",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason to show in the node's status")] = "",
 ) -> int:
-    """Act as if the provider had announced that it takes the machines of nodes away.
+    """Simulate a provider's notice that the nodes' machines are about to be reclaimed.
 
-    Their jobs move to other nodes until 30 seconds before the deadline; then those that are left end. Losses do not
-    count as restarts. Instances that rmctl launched are then terminated, unless they hold volumes. Other machines that
-    are still there 5 minutes after the deadline take jobs again.
+    Jobs are moved to other nodes until 30 seconds before the deadline, when any remaining jobs are terminated. Lost
+    jobs do not count as restarts. Instances launched by rmctl are then terminated, unless they hold volumes. Other
+    machines become schedulable again if they still exist 5 minutes after the deadline.
     """
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if kind not in KINDS:
         raise UsageProblem(f'--kind "{kind}": must be {" or ".join(KINDS)}')
     body: dict[str, Any] = {
@@ -57,8 +57,8 @@ def interrupt(
         **({"reason": reason} if reason else {}),
     }
     items = session.client.send("POST", paths.INTERRUPT, body)["items"]
-    if form:
-        emit_all([item["interruption"] for item in items], form)
+    if output_format:
+        emit_all([item["interruption"] for item in items], output_format)
         return 0
     for item in items:
         out(f"node/{safe(item['node'])} {OUTCOMES.get(item['outcome'], item['outcome'])}")
@@ -68,7 +68,7 @@ def interrupt(
 
 
 def _deadline(text: str) -> dict[str, Any]:
-    """The field for a duration, which counts by the server's clock, or for a time. Raises UsageProblem."""
+    """Return the request field for a duration (measured on the server's clock) or a timestamp. Raises UsageProblem."""
     try:
         return {"deadlineSeconds": seconds(text, "--in")}
     except UsageProblem:

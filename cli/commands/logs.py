@@ -1,4 +1,4 @@
-"""`rmctl logs` and `rmctl exec`: print the output of a job, and run a command in its environment."""
+"""`rmctl logs` and `rmctl exec`: print a job's output, and run a command in its environment."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ MAX_FOLLOWED = 64
 EXEC_TIMEOUT = "60s"
 LONGEST_EXEC_SECONDS = 600.0
 MAX_INPUT = 1024 * 1024
-OUTPUT_CUT = "{command} printed more than 512 KiB; the rest is missing"
-OUTPUT_CUT_HINT = "let the command write a file in the job's folder, or print less, as with gzip or tail"
+OUTPUT_CUT = "{command} printed more than 512 KiB; the output was truncated"
+OUTPUT_CUT_HINT = "redirect the output to a file in the job's directory, or reduce it with gzip or tail"
 RECONNECT_SECONDS = 45.0
-"""Added to the time limit of the command, since the node may have to reconnect first."""
+"""Added to the command's timeout, since the node may have to reconnect first."""
 
 
 def logs(
@@ -51,34 +51,34 @@ def logs(
             "-l",
             "--selector",
             metavar="SELECTOR",
-            help="the jobs, or bundles, with these labels; lines start with the job",
+            help="select jobs or bundles by label; each line is prefixed with the job name",
         ),
     ] = None,
     follow: Annotated[bool, typer.Option("-f", "--follow", help="keep printing new output until Ctrl-C")] = False,
     tail: Annotated[int | None, typer.Option(min=0, metavar="N", help="print only the last N lines; or -n N")] = None,
     since: Annotated[
-        str | None, typer.Option(metavar="DURATION|TIME", help="print the output since then, such as 1h")
+        str | None, typer.Option(metavar="DURATION|TIME", help="print only output newer than this, such as 1h")
     ] = None,
     attempt: Annotated[int | None, typer.Option(min=1, metavar="N", help="print the output of this attempt")] = None,
     previous: Annotated[bool, typer.Option("--previous", help="print the output of the previous attempt")] = False,
     everything: Annotated[
-        bool, typer.Option("--all", help="print the whole output of all attempts, from every node")
+        bool, typer.Option("--all", help="print the full output of all attempts, from every node")
     ] = False,
     role: Annotated[
         str | None, typer.Option(metavar="primary|backup", help="role, if JOB does not include it [default: primary]")
     ] = None,
 ) -> int:
-    """Print the output of a job, with control characters escaped: without options the last 64 KiB."""
+    """Print a job's output, with control characters escaped. By default, prints the last 64 KiB."""
     session: Session = context.obj
     session.output()
     if role is not None and role not in ROLES:
         raise UsageProblem(f'--role "{role}": must be one of {", ".join(ROLES)}')
-    chosen = {"--attempt": attempt is not None, "--previous": previous, "--all": everything}
-    words = [name for name, given in chosen.items() if given]
+    options = {"--attempt": attempt is not None, "--previous": previous, "--all": everything}
+    flags = [name for name, is_set in options.items() if is_set]
     if follow and (attempt is not None or previous):
-        raise UsageProblem(f"-f and {words[0]} cannot be combined")
-    if len(words) > 1:
-        raise UsageProblem(f"{words[0]} and {words[1]} cannot be combined")
+        raise UsageProblem(f"-f and {flags[0]} cannot be combined")
+    if len(flags) > 1:
+        raise UsageProblem(f"{flags[0]} and {flags[1]} cannot be combined")
     if (job is None) == (selector is None):
         raise UsageProblem("either JOB or -l SELECTOR is required", hint="rmctl logs --help")
     query = {
@@ -99,34 +99,34 @@ def _print_selected(
     keys = [key for key in select_jobs(session, selector) if role in (None, key.role)]
     if not follow:
         for key in keys:
-            _print_job(session, key, query, tail, _named(key, _write_log), follow=False)
+            _print_job(session, key, query, tail, _with_job_prefix(key, _write_log), follow=False)
         return 0
     if len(keys) > MAX_FOLLOWED:
         raise UsageProblem(f"-f follows at most {MAX_FOLLOWED} jobs, but {len(keys)} match {selector}")
-    arrived: Queue[str | Exception | None] = Queue(MAX_FOLLOWED)
+    chunks: Queue[str | Exception | None] = Queue(MAX_FOLLOWED)
 
     def follow_job(key: JobKey) -> None:
-        own = Session(session.flags)  # a connection serves one stream
+        job_session = Session(session.flags)  # each stream needs its own connection
         try:
-            with closing(own.client):
-                _print_job(own, key, query, tail, _named(key, arrived.put), follow=True)
+            with closing(job_session.client):
+                _print_job(job_session, key, query, tail, _with_job_prefix(key, chunks.put), follow=True)
         except Exception as error:  # noqa: BLE001 (the main thread raises it)
-            arrived.put(error)
+            chunks.put(error)
         else:
-            arrived.put(None)
+            chunks.put(None)
 
     for key in keys:
         Thread(target=follow_job, args=(key,), daemon=True).start()
     for _ in keys:
-        while (part := arrived.get()) is not None:
-            if isinstance(part, Exception):
-                raise part
-            _write_log(part)
+        while (chunk := chunks.get()) is not None:
+            if isinstance(chunk, Exception):
+                raise chunk
+            _write_log(chunk)
     return 0
 
 
-def _named(key: JobKey, write: Write) -> Write:
-    """Puts the job's name before each line."""
+def _with_job_prefix(key: JobKey, write: Write) -> Write:
+    """Wrap `write` so that each line is prefixed with the job's name."""
 
     def write_lines(text: str) -> None:
         if text:
@@ -148,24 +148,26 @@ def _print_job(
         return _print_stream(session, path, {**query, **lines}, key, write)
     text, headers = session.client.text_and_headers(path, {**query, "tailBytes": str(TAIL_BYTES)})
     if "rmctl-log-stored" in headers:
-        warn(f"{headers['rmctl-log-stored']} did not return any output; this is the last that the server has")
-    cut = "rmctl-log-truncated" in headers
-    kept = _whole_lines(text, cut=cut)
-    if tail is not None and tail > len(kept) and cut:
+        warn(f"{headers['rmctl-log-stored']} did not return any output; showing the last output stored on the server")
+    truncated = "rmctl-log-truncated" in headers
+    output_lines = _whole_lines(text, truncated=truncated)
+    if tail is not None and tail > len(output_lines) and truncated:
         return _print_stream(session, path, {**query, **lines}, key, write)
     if tail is not None:
-        kept = kept[len(kept) - tail :] if tail < len(kept) else kept
-    write("".join(kept))
+        output_lines = output_lines[len(output_lines) - tail :] if tail < len(output_lines) else output_lines
+    write("".join(output_lines))
     if not text:
         say(f"job/{key.people} has no output")
-    elif previous or (cut and tail is None):
-        more = _size_before(text, headers) if cut else ""
-        say(f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{more}")
+    elif previous or (truncated and tail is None):
+        omitted = _omitted_output_hint(text, headers) if truncated else ""
+        say(
+            f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{omitted}"
+        )
     return 0
 
 
 def _since(text: str) -> dict[str, str]:
-    """The query for the output since a duration ago, or since a time."""
+    """Build the `--since` query from a duration or a timestamp."""
     if text[:4].isdigit() and "-" in text:
         try:
             timestamp(text)
@@ -175,29 +177,29 @@ def _since(text: str) -> dict[str, str]:
     return {"sinceSeconds": str(max(1, round(seconds(text, "--since"))))}
 
 
-def _size_before(text: str, headers: Mapping[str, str]) -> str:
-    """How much output there is before the part that was printed, and how to print it."""
+def _omitted_output_hint(text: str, headers: Mapping[str, str]) -> str:
+    """Describe how much earlier output was omitted, and how to print it."""
     size = int(headers.get("rmctl-log-bytes", "0")) - len(text.encode("utf-8", "surrogateescape"))
     amount = f"{size_of(size)} more" if size > 0 else "earlier output"
-    return f"; {amount}: --since 1h, --all"
+    return f"; {amount} available with --since 1h or --all"
 
 
-def _whole_lines(text: str, *, cut: bool) -> list[str]:
-    """The lines of a text; if its start was cut off, without the partial first line."""
+def _whole_lines(text: str, *, truncated: bool) -> list[str]:
+    """Split text into lines, dropping the partial first line if the start was truncated."""
     lines = text.splitlines(keepends=True)
-    return lines[1:] if cut and len(lines) > 1 else lines
+    return lines[1:] if truncated and len(lines) > 1 else lines
 
 
 def _find_job(session: Session, word: str, role: str | None) -> JobKey:
-    """The key of a job; a bundle alone stands for its only job. Raises UsageProblem if it has several."""
+    """Resolve a job reference. A bare bundle name means its only job; raises UsageProblem if it has several."""
     key = JobKey(*job_words(word, role))
     if key.job:
         return key
     jobs = [spec(item) for item in fetch_all(session, JOB).items]
-    if not any(one.get("bundle") == key.bundle for one in jobs):
+    if not any(job.get("bundle") == key.bundle for job in jobs):
         _check_bundle(session, key.bundle, jobs)
     names = sorted(
-        str(one.get("jobName")) for one in jobs if (one.get("bundle"), one.get("role")) == (key.bundle, key.role)
+        str(job.get("jobName")) for job in jobs if (job.get("bundle"), job.get("role")) == (key.bundle, key.role)
     )
     if len(names) == 1:
         return key._replace(job=names[0])
@@ -209,42 +211,46 @@ def _find_job(session: Session, word: str, role: str | None) -> JobKey:
 
 
 def _check_bundle(session: Session, name: str, jobs: list[Document]) -> None:
-    """Raises ServerRefused for a bundle that does not exist, with a hint if a job has its name."""
+    """Raise ServerRefused if the bundle does not exist, with a hint if a job has that name."""
     try:
         fetch(session, Target(BUNDLE, name))
-    except ServerRefused as refused:
-        same = next((job for job in jobs if job.get("jobName") == name), None)
-        if same is not None:
-            refused.hint = f"rmctl logs {same['bundle']}/{name}"
+    except ServerRefused as error:
+        namesake = next((job for job in jobs if job.get("jobName") == name), None)
+        if namesake is not None:
+            error.hint = f"rmctl logs {namesake['bundle']}/{name}"
         raise
 
 
 def _print_stream(session: Session, path: str, query: dict[str, str], key: JobKey, write: Write) -> int:
-    """Print output as it arrives, and say what is missing of it."""
+    """Print output as it arrives, and warn about anything that is missing."""
     headers: dict[str, str] = {}
     empty = True
     for part in stream_output(session, path, query, headers):
         if isinstance(part, int):
-            warn(_gap(part))
+            warn(_gap_warning(part))
             continue
         empty = False
         write(part.decode("utf-8", "backslashreplace"))
     missing = headers.get("rmctl-log-missing") or headers.get("rmctl-log-stored")
     if missing:
-        kept = "; this is the last that the server has" if "rmctl-log-stored" in headers else ""
-        warn(f"{missing.replace(',', ', ')} did not return any output{kept}")
+        fallback_note = "; showing the last output stored on the server" if "rmctl-log-stored" in headers else ""
+        warn(f"{missing.replace(',', ', ')} did not return any output{fallback_note}")
     elif empty:
-        say(f"job/{key.people} has no output{' since then' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}")
+        say(
+            f"job/{key.people} has no output{' in that period' if query.keys() & {'sinceTime', 'sinceSeconds'} else ''}"
+        )
     if "rmctl-log-untimed" in headers:
-        warn("--since was not applied: the server has the end of this output, but not the times of its lines")
+        warn("--since was ignored: the server stores only the tail of this output, without timestamps")
     if "rmctl-log-earlier" in headers:
-        say(f"this is attempt {headers.get('rmctl-log-attempt', '-')} only; with the attempts before it: --all")
+        say(f"showing only attempt {headers.get('rmctl-log-attempt', '-')}; use --all to include earlier attempts")
     return 0
 
 
-def _gap(count: int) -> str:
+def _gap_warning(count: int) -> str:
     amount = size_of(count) if count else "some"
-    return f"{amount} of output is missing here, as the node no longer has it; to keep more, set log.keepMiB of the job"
+    return (
+        f"{amount} of output is missing here because the node discarded it; raise the job's log.keepMiB to retain more"
+    )
 
 
 def _write_log(text: str) -> None:
@@ -255,58 +261,58 @@ def _write_log(text: str) -> None:
 def execute(
     context: typer.Context,
     words: Annotated[list[str], typer.Argument(metavar="JOB -- COMMAND [ARGUMENT]...", help="job and command")],
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit, at most 10m")] = EXEC_TIMEOUT,
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="command timeout, at most 10m")] = EXEC_TIMEOUT,
     stdin: Annotated[bool, typer.Option("-i", "--stdin", help="pass stdin to the command, at most 1 MiB")] = False,
 ) -> int:
-    """Run a command in the folder and environment of a job, with secrets masked in its output.
+    """Run a command in a job's directory and environment, with secrets masked in its output.
 
-    Exits with the exit code of the command, 128 plus the number of the signal that killed it, or 7 on timeout. Prints
-    at most 512 KiB of stdout and of stderr; exits 1 if there was more.
+    Exits with the command's exit code, 128 plus the signal number if it was killed, or 7 on timeout. Prints at most
+    512 KiB each of stdout and stderr, and exits 1 if the output was truncated.
     """
     session: Session = context.obj
-    form = session.output("json")
-    limit = seconds(timeout, "--timeout")
-    if limit > LONGEST_EXEC_SECONDS:
-        raise UsageProblem(f"--timeout {timeout}: at most 10m")
-    target, command = _split_words(words)
-    body = {"command": command, "timeoutSeconds": limit, "input": _read_stdin() if stdin else ""}
+    output_format = session.output("json")
+    timeout_seconds = seconds(timeout, "--timeout")
+    if timeout_seconds > LONGEST_EXEC_SECONDS:
+        raise UsageProblem(f"--timeout {timeout}: must be at most 10m")
+    target, command = _split_job_and_command(words)
+    body = {"command": command, "timeoutSeconds": timeout_seconds, "input": _read_stdin() if stdin else ""}
     path = f"{paths.item(target, session.project)}/exec"
-    answer = session.client.send("POST", path, body, patience=limit + RECONNECT_SECONDS)
-    if form:
-        emit_json(answer)
+    response = session.client.send("POST", path, body, patience=timeout_seconds + RECONNECT_SECONDS)
+    if output_format:
+        emit_json(response)
     else:
-        _write_output(sys.stdout, str(answer.get("stdout") or ""), raw=not on_terminal())
-        _write_output(sys.stderr, str(answer.get("stderr") or ""), raw=not sys.stderr.isatty())
-    if answer.get("timedOut"):
+        _write_output(sys.stdout, str(response.get("stdout") or ""), raw=not on_terminal())
+        _write_output(sys.stderr, str(response.get("stderr") or ""), raw=not sys.stderr.isatty())
+    if response.get("timedOut"):
         raise TimedOut(f"{command[0]} timed out after {timeout} and was killed")
-    if answer.get("signal"):
-        say(f"rmctl: {command[0]} was killed by {signal_name(answer['signal'])}")
-        return 128 + int(answer["signal"])
-    code = int(answer.get("code") or 0)
-    if answer.get("truncated") and code == 0:
+    if response.get("signal"):
+        say(f"rmctl: {command[0]} was killed by {signal_name(response['signal'])}")
+        return 128 + int(response["signal"])
+    code = int(response.get("code") or 0)
+    if response.get("truncated") and code == 0:
         raise CliError(OUTPUT_CUT.format(command=command[0]), hint=OUTPUT_CUT_HINT)
-    if answer.get("truncated"):
+    if response.get("truncated"):
         warn(OUTPUT_CUT.format(command=command[0]))
     return code
 
 
-def _split_words(words: list[str]) -> tuple[Target, list[str]]:
-    about = 2 if words[0] in (JOB.name, JOB.plural, *JOB.short) else 1
-    command = words[about:]
+def _split_job_and_command(words: list[str]) -> tuple[Target, list[str]]:
+    job_arg_count = 2 if words[0] in (JOB.name, JOB.plural, *JOB.short) else 1
+    command = words[job_arg_count:]
     if not command:
         raise UsageProblem("a command is required: rmctl exec BUNDLE/ROLE/JOB -- COMMAND")
-    return jobs(words[:about])[0], command
+    return jobs(words[:job_arg_count])[0], command
 
 
 def _read_stdin() -> str:
     data = sys.stdin.buffer.read(MAX_INPUT + 1)
     if len(data) > MAX_INPUT:
-        raise UsageProblem("stdin: at most 1 MiB")
+        raise UsageProblem("stdin exceeds the limit of 1 MiB")
     return base64.b64encode(data).decode()
 
 
 def _write_output(stream: object, text: str, *, raw: bool) -> None:
-    """Write the bytes unchanged if `raw`, else as text with control characters escaped."""
+    """Decode base64 output and write it, unchanged if `raw` and otherwise with control characters escaped."""
     data = base64.b64decode(text)
     if not data:
         return

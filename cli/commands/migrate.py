@@ -1,4 +1,4 @@
-"""`rmctl migrate` and `rmctl migration abort`: moves a job to another node, and shows the move phase by phase."""
+"""`rmctl migrate` and `rmctl migration abort`: move a job to another node, reporting each phase."""
 
 from __future__ import annotations
 
@@ -28,47 +28,48 @@ from rmctl.resources.records.messages import NOT_READY
 CONFLICT = 409
 MIGRATION_NAME = re.compile(r"(?:(?:migrations?|mig)/)?([0-9a-f]{8})")
 FLAGS = {"spec.targetNodeId": "--to", "spec.strategy": "--strategy"}
-"""Field of a migration to the flag that sets it."""
+"""Maps a migration field to the flag that sets it."""
 app = command_group()
 
 
 def migrate(
     context: typer.Context,
     job: Annotated[list[str], typer.Argument(metavar="JOB", help="BUNDLE/ROLE/JOB or BUNDLE/JOB")],
-    to: Annotated[str | None, typer.Option(metavar="NODE", help="the new node [default: the best one]")] = None,
+    to: Annotated[str | None, typer.Option(metavar="NODE", help="destination node [default: the best fit]")] = None,
     strategy: Annotated[
         Literal["stopThenStart", "overlap", "handover"] | None,
         typer.Option(
             metavar="stopThenStart|overlap|handover",
-            help="order of stop and start [default: migrationStrategy of the job]",
+            help="order of stop and start [default: the job's migrationStrategy]",
         ),
     ] = None,
     override_reservation: Annotated[
         bool, typer.Option("--override-reservation", help="allow spare nodes that are reserved for other templates")
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="move the last ready job, or evict a run-to-completion job; needs --reason")
+        bool,
+        typer.Option("--force", help="move the last ready job, or evict a run-to-completion job; requires --reason"),
     ] = False,
-    reason: Annotated[str, typer.Option(metavar="TEXT", help="reason, shown with the migration")] = "",
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="reason to record on the migration")] = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the job has moved")] = True,
 ) -> int:
     """Move a job to another node.
 
-    Exits 3 if the job is running to completion, 6 if no node has room now, and 8 if the move was aborted or failed.
-    Ctrl-C does not stop the move.
+    Exits 3 if the job is running to completion, 6 if no node has enough free capacity, and 8 if the migration was
+    aborted or failed. Ctrl-C does not stop the migration.
     """
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if force and not reason.strip():
-        raise UsageProblem("--force needs --reason TEXT")
+        raise UsageProblem("--force requires --reason TEXT")
     if to is not None and not to.strip():
-        raise UsageProblem('--to "": expected the name of a node')
-    found = jobs(job)
-    if len(found) != 1:
+        raise UsageProblem('--to "": expected a node name')
+    targets = jobs(job)
+    if len(targets) != 1:
         raise UsageProblem("only one job can be moved at a time")
-    fetch(session, found[0])
+    fetch(session, targets[0])
     spec = {
-        "job": str(found[0]).partition("/")[2],
+        "job": str(targets[0]).partition("/")[2],
         "targetNodeId": nodes([to])[0].name if to else None,
         "strategy": strategy,
         "overrideReservation": override_reservation or None,
@@ -77,63 +78,65 @@ def migrate(
     }
     migration = _create(session, {name: value for name, value in spec.items() if value is not None})
     if wait:
-        return _follow(session, migration, form)
-    if form:
-        emit(fetch(session, migration), form)
+        return _follow(session, migration, output_format)
+    if output_format:
+        emit(fetch(session, migration), output_format)
     else:
-        out(f"{found[0]} is being moved by {migration}")
+        out(f"{targets[0]} is being moved by {migration}")
         say(session.scope_commands(f"Next: rmctl get {migration} -w"))
     return 0
 
 
 def _create(session: Session, spec: dict[str, Any]) -> Target:
-    """Raises ServerRefused, which names the flags instead of the fields."""
+    """Create the migration. Raises ServerRefused, with field names replaced by the corresponding flags."""
     target = Target(MIGRATION, secrets.token_hex(4))
     document = {"apiVersion": "rmctl/v1", "kind": MIGRATION.name, "metadata": {"name": target.name}, "spec": spec}
     try:
         session.client.send(
             "POST", paths.collection(MIGRATION, session.project), document, query={"fieldManager": MANAGER}
         )
-    except ServerRefused as refused:
-        refused.causes = tuple(cause._replace(field=FLAGS.get(cause.field, cause.field)) for cause in refused.causes)
+    except ServerRefused as error:
+        error.causes = tuple(cause._replace(field=FLAGS.get(cause.field, cause.field)) for cause in error.causes)
         raise
     return target
 
 
-def _follow(session: Session, target: Target, form: str) -> int:
+def _follow(session: Session, target: Target, output_format: str) -> int:
     """Print each phase as it begins, then the outcome. Raises NoPlace and Stalled."""
     printed: set[tuple[str, str]] = set()
     try:
-        for migration in _states(session, target):
+        for migration in _watch_migration(session, target):
             for line in _new_lines(migration, printed):
                 say(line)
             if status(migration).get("outcome"):
                 break
     except KeyboardInterrupt:
-        more = f"`rmctl get {target} -w` shows it, `rmctl migration abort {target.name} --reason TEXT` aborts it"
-        say(session.scope_commands(f"rmctl: stopped watching; the move goes on: {more}"))
+        advice = (
+            f"watch with `rmctl get {target} -w`, or abort with `rmctl migration abort {target.name} --reason TEXT`"
+        )
+        say(session.scope_commands(f"rmctl: stopped watching; the migration continues: {advice}"))
         return INTERRUPTED
     evicted = migration["spec"].get("force") and status(migration).get("evicted")
     if not evicted:
-        _refuse_failed(migration)
-    if form:
-        emit(migration, form)
+        _raise_if_failed(migration)
+    if output_format:
+        emit(migration, output_format)
     elif evicted:
         out(safe(f"job/{migration['spec']['job']} was evicted from {status(migration).get('sourceNode')}"))
     else:
-        found = status(migration)
-        way = f"runs on {found.get('targetNode')}, moved from {found.get('sourceNode')}{_duration(found)}"
-        out(safe(f"job/{migration['spec']['job']} {way}"))
+        migration_status = status(migration)
+        summary = f"is running on {migration_status.get('targetNode')}, moved from {migration_status.get('sourceNode')}{_duration(migration_status)}"
+        out(safe(f"job/{migration['spec']['job']} {summary}"))
     return 0
 
 
-def _duration(found: Document) -> str:
-    times = [moment(phase.get("startedAt")) for phase in found.get("phases") or ()]
+def _duration(migration_status: Document) -> str:
+    times = [moment(phase.get("startedAt")) for phase in migration_status.get("phases") or ()]
     return f" in {format_duration(times[-1] - times[0])}" if times and times[0] and times[-1] else ""
 
 
-def _states(session: Session, target: Target) -> Iterator[Document]:
-    """The migration now and after each change. Raises ServerRefused once it is deleted."""
+def _watch_migration(session: Session, target: Target) -> Iterator[Document]:
+    """Yield the migration's current state and every later change. Raises ServerRefused if it is deleted."""
     topic = Topic(MIGRATION, {"fieldSelector": f"metadata.name={target.name}"})
     seen = False
     with closing(watch(session, topic, Deadline(None))) as changes:
@@ -146,7 +149,7 @@ def _states(session: Session, target: Target) -> Iterator[Document]:
 
 
 def _new_lines(migration: Document, printed: set[tuple[str, str]]) -> Iterator[str]:
-    """A line for each phase that has begun since the last call, and one if the reason of the present phase is new."""
+    """Yield a line for each phase that began since the last call, and when the current phase's message changes."""
     phases = [phase for phase in status(migration).get("phases") or () if phase.get("name") not in ("aborted", "lost")]
     message = ready(migration).message
     for phase in phases:
@@ -157,24 +160,25 @@ def _new_lines(migration: Document, printed: set[tuple[str, str]]) -> Iterator[s
             yield safe(f"{time_of_day(phase.get('startedAt'))}  {name:<14}  {text}".rstrip())
 
 
-def _refuse_failed(migration: Document) -> None:
-    """Raises NoPlace or Stalled if the job has not moved, or does not serve on its new node."""
-    found = status(migration)
-    job, reason = f"job/{migration['spec']['job']}", str(found.get("reason") or "no reason is on record")
-    if found.get("reason") == NOT_READY:
-        raise Stalled(f"{job} runs on {found.get('targetNode')}, and is not ready there yet", hint=f"rmctl why {job}")
-    if found.get("outcome") == "lost":
-        raise Stalled(f"{job} is placed anew, since its move failed: {reason}", hint=f"rmctl why {job}")
-    if found.get("outcome") == "aborted":
-        is_there = found.get("sourceNode") and not found.get("evicted")
-        stays = f"{job} stays on {found['sourceNode']}" if is_there else f"{job} was not moved"
-        if _found_no_place(migration):
-            raise NoPlace(f"{stays}: {reason}", hint=f"rmctl why {title(migration)}")
-        raise Stalled(f"{stays}: {reason}", hint=f"rmctl why {title(migration)}")
+def _raise_if_failed(migration: Document) -> None:
+    """Raise NoPlace or Stalled if the job did not move, or is not ready on its new node."""
+    migration_status = status(migration)
+    job, reason = f"job/{migration['spec']['job']}", str(migration_status.get("reason") or "no reason was recorded")
+    if migration_status.get("reason") == NOT_READY:
+        problem = f"{job} is running on {migration_status.get('targetNode')} but is not ready yet"
+        raise Stalled(problem, hint=f"rmctl why {job}")
+    if migration_status.get("outcome") == "lost":
+        raise Stalled(f"{job} is being rescheduled because its migration failed: {reason}", hint=f"rmctl why {job}")
+    if migration_status.get("outcome") == "aborted":
+        is_on_source = migration_status.get("sourceNode") and not migration_status.get("evicted")
+        outcome = f"{job} remains on {migration_status['sourceNode']}" if is_on_source else f"{job} was not moved"
+        if _placement_timed_out(migration):
+            raise NoPlace(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
+        raise Stalled(f"{outcome}: {reason}", hint=f"rmctl why {title(migration)}")
 
 
-def _found_no_place(migration: Document) -> bool:
-    """Whether the time to find a place was up."""
+def _placement_timed_out(migration: Document) -> bool:
+    """Return True if the migration timed out while looking for a destination node."""
     phases: list[Document] = status(migration).get("phases") or []
     last = phases[-2] if len(phases) > 1 else {}
     ended, deadline = moment(last.get("endedAt")), moment(last.get("deadline"))
@@ -185,34 +189,34 @@ def _found_no_place(migration: Document) -> bool:
 def abort(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="NAME|JOB", help="a migration, or the job that it moves")],
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason, shown with the migration")],
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason to record on the migration")],
 ) -> int:
-    """Abort the move of a job, which then stays on its node. Exits 3 if it is too late for that."""
+    """Abort a migration, leaving the job on its current node. Exits 3 if it is too late to abort."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if not reason.strip():
         raise UsageProblem("--reason must not be empty")
-    target = _migration_named(session, name)
-    _refuse_late(fetch(session, target))
+    target = _resolve_migration(session, name)
+    _raise_unless_abortable(fetch(session, target))
     patch(session, target, {"abort": {"reason": reason}})
-    for migration in _states(session, target):
+    for migration in _watch_migration(session, target):
         if status(migration).get("outcome") == "aborted":
             break
-        _refuse_late(migration)
-    if form:
-        emit(migration, form)
+        _raise_unless_abortable(migration)
+    if output_format:
+        emit(migration, output_format)
     else:
         source = status(migration).get("sourceNode")
-        stays = f": job/{migration['spec']['job']} stays on {source}" if source else ""
-        out(safe(f"{target} aborted{stays}"))
+        outcome = f": job/{migration['spec']['job']} remains on {source}" if source else ""
+        out(safe(f"{target} aborted{outcome}"))
     return 0
 
 
-def _migration_named(session: Session, word: str) -> Target:
-    """Raises ServerRefused for a job that does not move."""
-    named = MIGRATION_NAME.fullmatch(word)
-    if named:
-        return Target(MIGRATION, named[1])
+def _resolve_migration(session: Session, word: str) -> Target:
+    """Resolve a migration name, or a job name to its migration. Raises ServerRefused if the job is not migrating."""
+    match = MIGRATION_NAME.fullmatch(word)
+    if match:
+        return Target(MIGRATION, match[1])
     (job,) = jobs([word])
     name = status(fetch(session, job)).get("migration")
     if not name:
@@ -220,9 +224,9 @@ def _migration_named(session: Session, word: str) -> Target:
     return Target(MIGRATION, str(name))
 
 
-def _refuse_late(migration: Document) -> None:
-    """Raises ServerRefused if the move cannot be aborted any more."""
-    answer = condition(migration, "Abortable")
-    if answer and not holds(migration, "Abortable"):
-        message = f"{title(migration)} cannot be aborted: {answer.get('message', '')}"
+def _raise_unless_abortable(migration: Document) -> None:
+    """Raise ServerRefused if the migration can no longer be aborted."""
+    abortable = condition(migration, "Abortable")
+    if abortable and not holds(migration, "Abortable"):
+        message = f"{title(migration)} cannot be aborted: {abortable.get('message', '')}"
         raise ServerRefused(CONFLICT, "Conflict", message, hint=f"rmctl why {title(migration)}")

@@ -1,4 +1,4 @@
-"""`rmctl node` and `rmctl cordon`: add nodes, declare them lost, close them to new jobs."""
+"""`rmctl node` and `rmctl cordon`: add nodes, declare them lost, and mark them as unschedulable."""
 
 from __future__ import annotations
 
@@ -24,28 +24,28 @@ from rmctl.resources.instants import rfc3339
 
 CONFLICT = 409
 EXISTS = (
-    "node/{name} exists: once this token is used, the node's present agent cannot connect again. "
-    "For another machine, use another name"
+    "node/{name} already exists: once this token is used, its current agent will no longer be able to connect. "
+    "To add another machine, use a different name"
 )
 LOCAL_ONLY = "Only this machine can reach the server. For other machines, start the server with --agents HOST:PORT."
 LOST = "rmctl/lost"
 LOST_REASON = "rmctl/lost-reason"
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="name of the node")]
-Pool = Annotated[str, typer.Option("--pool", metavar="POOL", help="pool of the node [default: default]")]
-Labels = Annotated[list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="label of the node; repeatable")]
+Pool = Annotated[str, typer.Option("--pool", metavar="POOL", help="pool to join [default: default]")]
+Labels = Annotated[list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="node label; repeatable")]
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
 
 
 @app.command("token")
 def token(context: typer.Context, name: Name, pool: Pool = "", label: Labels = None) -> int:
-    """Create and print a join token, which admits one node once."""
+    """Create and print a single-use join token for one node."""
     session: Session = context.obj
-    answer = _issue_token(session, name, pool, label or [])
+    response = _issue_token(session, name, pool, label or [])
     if session.output("json"):
-        emit_json(answer)
+        emit_json(response)
     else:
-        out(safe(str(answer["token"])))
+        out(safe(str(response["token"])))
     return 0
 
 
@@ -60,32 +60,34 @@ def join(
         list[str] | None, typer.Option(metavar="NAME", help="capability that jobs may require; repeatable")
     ] = None,
     zone: Annotated[str, typer.Option(metavar="ZONE", help="availability zone of the node")] = "",
-    address: Annotated[str, typer.Option(metavar="HOST", help="IP address or host name of the node's jobs")] = "",
+    address: Annotated[str, typer.Option(metavar="HOST", help="IP address or host name for the node's jobs")] = "",
 ) -> int:
-    """Print the command that starts the agent of a new node, with its join token."""
+    """Print the command that starts a new node's agent, including its join token."""
     session: Session = context.obj
-    form = session.output("json")
-    for check, given in ((check_capacity, capacity), (check_address, address)):
-        if given:
-            check(given)
+    output_format = session.output("json")
+    for check, text in ((check_capacity, capacity), (check_address, address)):
+        if text:
+            check(text)
     for provided in capability or ():
         check_capability(provided)
-    answer = _issue_token(session, name, pool, label or [])
-    words = ["rmctl", "agent", "--node", name]
-    own = (("--pool", pool), ("--capacity", capacity), ("--zone", zone), ("--address", address))
-    for flag, value in (*own, *(("--capability", provided) for provided in capability or ())):
-        words += [flag, value] if value else []
-    doors = [str(door) for door in answer.get("agents") or ()]
-    server = next((door for door in doors if not door.startswith("unix:")), doors[0] if doors else "")
-    server = ",".join(answer.get("servers", ())) or server
-    words += ["--server", server] if server else []
-    command = f"RM_JOIN_TOKEN={shlex.quote(str(answer['token']))} {shlex.join(words)}"
-    if form:
-        emit_json({**answer, "command": command})
+    response = _issue_token(session, name, pool, label or [])
+    argv = ["rmctl", "agent", "--node", name]
+    options = (("--pool", pool), ("--capacity", capacity), ("--zone", zone), ("--address", address))
+    for flag, value in (*options, *(("--capability", provided) for provided in capability or ())):
+        argv += [flag, value] if value else []
+    listeners = [str(listener) for listener in response.get("agents") or ()]
+    server = next(
+        (listener for listener in listeners if not listener.startswith("unix:")), listeners[0] if listeners else ""
+    )
+    server = ",".join(response.get("servers", ())) or server
+    argv += ["--server", server] if server else []
+    command = f"RM_JOIN_TOKEN={shlex.quote(str(response['token']))} {shlex.join(argv)}"
+    if output_format:
+        emit_json({**response, "command": command})
     else:
         out(safe(command))
-        say("Run this on the new node. The token works once.")
-        if doors and all(map(_is_local, doors)):
+        say("Run this on the new node. The token can be used only once.")
+        if listeners and all(map(_is_local, listeners)):
             say(LOCAL_ONLY)
     return 0
 
@@ -94,47 +96,47 @@ def join(
 def lost(
     context: typer.Context,
     name: Name,
-    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason, stored with the node")] = "",
+    reason: Annotated[str, typer.Option("--reason", metavar="TEXT", help="reason to record on the node")] = "",
 ) -> int:
-    """Declare that a silent node will not return, so that all of its jobs are placed on other nodes."""
+    """Declare an unresponsive node permanently lost, so that its jobs are rescheduled on other nodes."""
     session: Session = context.obj
     target = Target(NODE, wire_name(NODE, name))
-    found = fetch(session, target)
-    state = ready(found)
+    node = fetch(session, target)
+    state = ready(node)
     if state.status == "True":
         raise ServerRefused(
             CONFLICT,
             "Conflict",
-            f"{target} is not silent ({state.reason})",
-            hint=f"rmctl cordon {name} stops placing jobs on it",
+            f"{target} is still responding ({state.reason})",
+            hint=f"to stop scheduling jobs on it, run rmctl cordon {name}",
         )
     annotations = {LOST: rfc3339(session.now()), LOST_REASON: reason or None}
-    written = change(session, target, {"metadata": {"annotations": annotations}})
-    form = session.output("json", "yaml", "name")
-    return print_changed(form, [target], [written], "declared lost", "rmctl get {target} -w")
+    updated = change(session, target, {"metadata": {"annotations": annotations}})
+    output_format = session.output("json", "yaml", "name")
+    return print_changed(output_format, [target], [updated], "declared lost", "rmctl get {target} -w")
 
 
-def _is_local(door: str) -> bool:
-    """Whether only agents on the server's machine can reach this address."""
-    return door.startswith("unix:") or is_loopback(door.removeprefix("tls://").rpartition(":")[0].strip("[]"))
+def _is_local(listener: str) -> bool:
+    """Return True if only agents on the server's own machine can reach this address."""
+    return listener.startswith("unix:") or is_loopback(listener.removeprefix("tls://").rpartition(":")[0].strip("[]"))
 
 
 def _issue_token(session: Session, name: str, pool: str, labels: list[str]) -> dict[str, Any]:
     body: dict[str, Any] = {"node": wire_name(NODE, name), "labels": dict(map(parse_label, labels))}
     if pool:
         body["pool"] = pool
-    answer: dict[str, Any] = session.client.send("POST", paths.TOKENS, body)
-    if answer.get("nodeExists"):
+    response: dict[str, Any] = session.client.send("POST", paths.TOKENS, body)
+    if response.get("nodeExists"):
         warn(EXISTS.format(name=name))
-    return answer
+    return response
 
 
 def cordon(
     context: typer.Context,
     names: Names,
-    reason: Annotated[str | None, typer.Option("--reason", metavar="TEXT", help="reason, shown with the node")] = None,
+    reason: Annotated[str | None, typer.Option("--reason", metavar="TEXT", help="reason to show on the node")] = None,
 ) -> int:
-    """Stop placing jobs on nodes. Jobs that run there keep running."""
+    """Mark nodes as unschedulable. Jobs already on them keep running."""
     return patch_all(
         context.obj, nodes(names), {"cordoned": True, "cordonReason": reason}, "cordoned", "rmctl uncordon {name}"
     )

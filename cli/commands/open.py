@@ -1,4 +1,4 @@
-"""`rmctl open`: opens the web pages of the server, directly or through a proxy to its unix socket."""
+"""`rmctl open`: opens the server's web UI, directly or through a proxy to its Unix socket."""
 
 from __future__ import annotations
 
@@ -27,29 +27,26 @@ PASSED_DOWN = ("Content-Type", "Content-Encoding", "Content-Disposition", "ETag"
                "Cross-Origin-Opener-Policy", "Cross-Origin-Resource-Policy")  # fmt: skip
 ANSWER_SECONDS = 60.0
 MOST_SENT = 64 * 1024
-"""Bytes of a form."""
 PART = 64 * 1024
 
 
 def open_pages(
     context: typer.Context,
-    what: Annotated[
-        str, typer.Argument(metavar="[KIND/NAME]", help="page of this resource [default: the overview]")
-    ] = "",
+    what: Annotated[str, typer.Argument(metavar="[KIND/NAME]", help="resource to open [default: the overview]")] = "",
     print_only: Annotated[bool, typer.Option("--print", help="print the URL without starting a browser")] = False,
-    act: Annotated[bool, typer.Option("--act", help="also allow actions, for an hour")] = False,
+    act: Annotated[bool, typer.Option("--act", help="also allow actions for one hour")] = False,
     port: Annotated[
-        int, typer.Option(metavar="PORT", show_default=False, help="port of the proxy on 127.0.0.1 [default: any]")
+        int, typer.Option(metavar="PORT", show_default=False, help="proxy port on 127.0.0.1 [default: any]")
     ] = 0,
 ) -> int:
-    """Open the web pages in a browser, with a URL that works once.
+    """Open the web UI in a browser, using a single-use URL.
 
-    If the server is reached through a unix socket, a proxy on 127.0.0.1 runs until Ctrl-C.
+    If the server is reached through a Unix socket, a proxy on 127.0.0.1 runs until Ctrl-C.
     """
     session: Session = context.obj
     session.output()
     if not 0 <= port <= 65535:
-        raise UsageProblem(f"--port {port}: must be from 0 to 65535")
+        raise UsageProblem(f"--port {port}: must be between 0 and 65535")
     page = _page(session, what)
     token = str(session.client.send("POST", paths.PAGES, {"act": True} if act else {})["token"])
     address = session.address
@@ -59,19 +56,19 @@ def open_pages(
         return 0
     proxy = _proxy(address, port)
     _open_browser(f"http://127.0.0.1:{proxy.server_address[1]}{page}?{query}", print_only)
-    say("The proxy to the server runs until Ctrl-C.")
+    say("Proxying to the server. Press Ctrl-C to stop.")
     with proxy:
         proxy.serve_forever()
     return 0
 
 
-def _page(session: Session, what: str) -> str:
-    if not what:
+def _page(session: Session, reference: str) -> str:
+    if not reference:
         return PAGES
-    found = targets([what], session.kind)
-    if len(found) != 1 or not found[0].name:
-        raise UsageProblem(f'"{what}": expected KIND/NAME')
-    return f"{PAGES}/{found[0].kind.name}/{quote(found[0].name)}"
+    parsed = targets([reference], session.kind)
+    if len(parsed) != 1 or not parsed[0].name:
+        raise UsageProblem(f'"{reference}": expected KIND/NAME')
+    return f"{PAGES}/{parsed[0].kind.name}/{quote(parsed[0].name)}"
 
 
 def _open_browser(url: str, print_only: bool) -> None:
@@ -84,10 +81,10 @@ def _open_browser(url: str, print_only: bool) -> None:
 
 
 def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
-    """A proxy that is bound to its port but does not serve yet. Raises BadEnvironment."""
+    """Return a proxy that is bound to its port but not yet serving. Raises BadEnvironment."""
 
     class Handler(BaseHTTPRequestHandler):
-        """Forwards requests for pages only. The server authenticates them as on any TCP listener."""
+        """Forwards only web UI requests. The server authenticates them as it does on any TCP listener."""
 
         protocol_version = "HTTP/1.0"
 
@@ -101,7 +98,7 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
                 return
             self._forward(self.rfile.read(int(length)))
 
-        def _forward(self, sent: bytes | None) -> None:
+        def _forward(self, body: bytes | None) -> None:
             if self.path != PAGES and not self.path.startswith((f"{PAGES}?", f"{PAGES}/")):
                 self.send_error(404)
                 return
@@ -111,34 +108,34 @@ def _proxy(server: Address, port: int) -> ThreadingHTTPServer:
                 assert connection.sock is not None
                 connection.sock.settimeout(ANSWER_SECONDS)
                 headers = {name: self.headers[name] for name in PASSED_UP if name in self.headers}
-                connection.request(str(self.command), self.path, sent, {**headers, "Rmctl-Door": "listener"})
-                answer = connection.getresponse()
+                connection.request(str(self.command), self.path, body, {**headers, "Rmctl-Door": "listener"})
+                response = connection.getresponse()
                 connection.sock.settimeout(None)  # a followed log may be silent for hours
             except (OSError, HTTPException):
                 connection.close()
-                self.send_error(502, "the server does not answer")
+                self.send_error(502, "the server is not responding")
                 return
             with closing(connection):
-                self._answer(answer)
+                self._answer(response)
 
-        def _answer(self, answer: HTTPResponse) -> None:
-            """Passes each part on as it comes."""
-            self.send_response(answer.status)
+        def _answer(self, response: HTTPResponse) -> None:
+            """Relay the response, flushing each chunk as it arrives."""
+            self.send_response(response.status)
             for name in PASSED_DOWN:
-                for value in answer.headers.get_all(name) or ():
+                for value in response.headers.get_all(name) or ():
                     self.send_header(name, value)
             self.end_headers()
-            with suppress(OSError, HTTPException):  # either side has gone
-                while part := answer.read1(PART):
-                    self.wfile.write(part)
+            with suppress(OSError, HTTPException):  # either side disconnected
+                while chunk := response.read1(PART):
+                    self.wfile.write(chunk)
                     self.wfile.flush()
 
-        def log_message(self, format: str, *values: object) -> None:  # noqa: A002, ARG002 - as the library has it
+        def log_message(self, format: str, *values: object) -> None:  # noqa: A002, ARG002 - inherited signature
             return
 
     try:
-        found = ThreadingHTTPServer(("127.0.0.1", port), Handler)
+        proxy = ThreadingHTTPServer(("127.0.0.1", port), Handler)
     except OSError as error:
         raise BadEnvironment(f"127.0.0.1:{port}: {(error.strerror or str(error)).lower()}") from None
-    found.daemon_threads = True
-    return found
+    proxy.daemon_threads = True
+    return proxy

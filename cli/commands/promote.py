@@ -1,4 +1,4 @@
-"""`rmctl promote`: continue a rollout past its canary pause, or after a halt."""
+"""`rmctl promote`: continues a rollout after a canary pause or a halt."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ def promote(
         ),
     ],
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the rollout is complete")] = False,
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit of --wait")] = DEFAULT_TIMEOUT,
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = DEFAULT_TIMEOUT,
 ) -> int:
-    """Continue a rollout that is paused after its canary, or has halted.
+    """Continue a rollout that is paused after its canary or has halted.
 
-    A halted rollout goes on without the jobs that it was waiting for. With --wait, exits 7 on timeout and 8 as soon as
-    a resource is stalled.
+    A halted rollout proceeds without the jobs that it was waiting for. With --wait, exits 7 on timeout and 8 as soon
+    as a resource is stalled.
     """
     session: Session = context.obj
-    limit = seconds(timeout, "--timeout")
-    form = session.output("json", "yaml", "name")
+    timeout_seconds = seconds(timeout, "--timeout")
+    output_format = session.output("json", "yaml", "name")
     targets = bundle_or_targets(what, session.kind)
     for target in targets:
         if target.kind.name not in PROMOTABLE:
@@ -45,14 +45,14 @@ def promote(
     for target in targets:
         result = session.client.send("POST", f"{paths.item(target, target.project or session.project)}/promote", {})
         results.append(result)
-        if form == "name":
+        if output_format == "name":
             out(str(target))
-        elif not form:
+        elif not output_format:
             out(f"{target} {'promoted' if result['outcome'] == 'promoted' else 'unchanged: nothing to promote'}")
-    if form in ("json", "yaml"):
-        emit_all(results, form)
+    if output_format in ("json", "yaml"):
+        emit_all(results, output_format)
     if wait:
-        await_ready(session, targets, limit)
-    elif not form and any(result["outcome"] == "promoted" for result in results):
+        await_ready(session, targets, timeout_seconds)
+    elif not output_format and any(result["outcome"] == "promoted" for result in results):
         say(session.scope_commands(f"Next: rmctl wait {targets[0]}"))
     return 0

@@ -25,60 +25,60 @@ from rmctl.resources.records.messages import shortened
 
 effects_app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
 runs_app = typer.Typer(add_completion=False, rich_markup_mode=None, context_settings=SETTINGS)
-Run = Annotated[str, typer.Argument(metavar="RUN", help="the id of a run, or its first characters")]
-Reason = Annotated[str, typer.Option("--reason", help="the reason for the audit log")]
+Run = Annotated[str, typer.Argument(metavar="RUN", help="run ID, or a unique prefix of it")]
+Reason = Annotated[str, typer.Option("--reason", help="reason for the audit log")]
 
 
-def show_records(session: Session, what: Sequence[str], form: str, *, all_projects: bool = False) -> int:
-    """`what` is the name of the records, then optionally the resource that they belong to."""
-    path = {"queue": paths.QUEUE, "runs": paths.RUNS, "run": paths.RUNS}.get(what[0].lower(), paths.EFFECTS)
+def show_records(session: Session, args: Sequence[str], output_format: str, *, all_projects: bool = False) -> int:
+    """List effects, runs or queue entries. `args` is the record type, optionally followed by the owning resource."""
+    path = {"queue": paths.QUEUE, "runs": paths.RUNS, "run": paths.RUNS}.get(args[0].lower(), paths.EFFECTS)
     query = {} if all_projects else {"project": session.project}
-    if len(what) > 1:
+    if len(args) > 1:
         if all_projects:
             raise refuse_name()
-        owner = named_targets(what[1:], session.kind)
+        owner = named_targets(args[1:], session.kind)
         if len(owner) != 1:
             raise UsageProblem("expected one resource")
         query = {"uid": str(metadata(fetch(session, owner[0])).get("uid", ""))}
-    answer = session.client.get(path, query)
-    found = answer.get("items", [])
-    if form and form not in ("wide", "name"):
-        emit(listed(found), form)
+    response = session.client.get(path, query)
+    records = response.get("items", [])
+    if output_format and output_format not in ("wide", "name"):
+        emit(listed(records), output_format)
         return 0
-    if form == "name":
-        raise UsageProblem("records have no names; -o json, yaml or jsonpath=…")
-    if not found:
-        say(f"no {what[0].lower()}")
+    if output_format == "name":
+        raise UsageProblem("records have no names; use -o json, yaml or jsonpath=…")
+    if not records:
+        say(f"no {args[0].lower()}")
         return 0
-    rows = {paths.QUEUE: _queue, paths.RUNS: _runs}.get(path, _effects)(found, World(session.now()))
+    rows = {paths.QUEUE: _queue_rows, paths.RUNS: _run_rows}.get(path, _effect_rows)(records, World(session.now()))
     if all_projects:
-        projects = [str((record.get("owner") or record).get("project") or "-") for record in found]
+        projects = [str((record.get("owner") or record).get("project") or "-") for record in records]
         rows = [(project, *row) for project, row in zip((PROJECT, *projects), rows, strict=True)]
     out_lines(lines(rows))
-    if beyond := metadata(answer).get("remainingItemCount"):
-        say(f"{beyond} more are not shown: rmctl get {what[0]} KIND/NAME shows those of one resource")
+    if remaining := metadata(response).get("remainingItemCount"):
+        say(f"{remaining} more not shown; use rmctl get {args[0]} KIND/NAME to filter by resource")
     return 0
 
 
 def effect_cells(effect: dict[str, Any], world: World) -> tuple[str, ...]:
-    """Kind, state, start, duration, key and error, as in `describe`."""
+    """Return an effect's row for `describe`: kind, state, start time, duration, key and error."""
     started = effect.get("startedAt") or effect.get("createdAt")
     since_start, since_end = world.since(started), world.since(effect.get("completedAt"))
-    took = "-"
+    duration = "-"
     if since_start is not None and since_end is not None:
-        took = format_duration(round(since_start - since_end, 3))
-    at = str(started or "-").partition("T")[2].partition(".")[0].rstrip("Z")
+        duration = format_duration(round(since_start - since_end, 3))
+    start_time = str(started or "-").partition("T")[2].partition(".")[0].rstrip("Z")
     return (
         str(effect.get("kind", "")),
         str(effect.get("state", "")),
-        f"{at}Z" if at else "-",
-        took,
+        f"{start_time}Z" if start_time else "-",
+        duration,
         str(effect.get("key", "")),
         shortened(str(effect.get("error") or "")),
     )
 
 
-def _effects(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
+def _effect_rows(records: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
     rows = [
         (
             _owner(effect.get("owner") or effect),
@@ -90,37 +90,37 @@ def _effects(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, .
             str(effect.get("key", "")),
             shortened(str(effect.get("error") or "-")),
         )
-        for effect in found
+        for effect in records
     ]
     return [("OWNER", "EFFECT", "STATE", "ATTEMPTS", "AGE", "TARGET", "KEY", "ERROR"), *rows]
 
 
 def run_cells(run: dict[str, Any], world: World) -> tuple[str, ...]:
-    """Workflow, state, age, finished steps, key and wait reason or error, as in `describe`."""
+    """Return a run's row for `describe`: workflow, state, age, completed steps, key, and wait reason or error."""
     steps = run.get("steps") or []
     done = sum(step.get("state") == "done" for step in steps)
-    waits = f"waits for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
+    note = f"waiting for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
     age = world.age(run.get("createdAt"))
-    return (str(run.get("workflow")), str(run.get("state")), age, f"{done} steps done", str(run.get("key")), waits)
+    return (str(run.get("workflow")), str(run.get("state")), age, f"{done} steps done", str(run.get("key")), note)
 
 
-def _runs(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
+def _run_rows(records: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [
-        ("OWNER", "RUN", "WORKFLOW", "STATE", "ATTEMPT", "AGE", "DONE", "WAITS FOR", "ERROR")
+        ("OWNER", "RUN", "WORKFLOW", "STATE", "ATTEMPT", "AGE", "DONE", "WAITING FOR", "ERROR")
     ]
-    for run in found:
+    for run in records:
         workflow, state, age, done, *_ = run_cells(run, world)
-        waits, error = str(run.get("waitsFor") or "-"), str(run.get("error") or "-")
+        waiting_for, error = str(run.get("waitsFor") or "-"), str(run.get("error") or "-")
         attempt = str(run.get("attempt", ""))
         rows.append(
-            (_owner(run["owner"]), str(run.get("id", ""))[:8], workflow, state, attempt, age, done, waits, error)
+            (_owner(run["owner"]), str(run.get("id", ""))[:8], workflow, state, attempt, age, done, waiting_for, error)
         )
     return rows
 
 
-def _queue(found: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
+def _queue_rows(entries: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [("KEY", "DUE", "ATTEMPTS", "CLAIMED", "ERROR")]
-    for entry in found:
+    for entry in entries:
         due = world.since(entry.get("dueAt") or entry.get("availableAt"))
         when = "-" if due is None else "now" if due >= 0 else f"in {format_age(-due)}"
         claimed = str(entry.get("claimedBy") or ("yes" if entry.get("claimed") else "-"))
@@ -147,46 +147,48 @@ def effects(context: typer.Context) -> int:
 @effects_app.command("resolve", help="Record the outcome of an effect whose result is unknown.")
 def resolve(
     context: typer.Context,
-    effect: Annotated[str, typer.Argument(metavar="ID", help="UID:KEY, or KEY if only one open effect has it")],
-    reason: Annotated[str, typer.Option("--reason", help="the evidence, for the audit log")] = "",
+    effect: Annotated[
+        str, typer.Argument(metavar="ID", help="UID:KEY, or KEY if it matches only one unresolved effect")
+    ],
+    reason: Annotated[str, typer.Option("--reason", help="evidence for the outcome, recorded in the audit log")] = "",
     adopt: Annotated[
-        str, typer.Option("--adopt", metavar="REF", help="the effect happened; REF is the provider's id")
+        str, typer.Option("--adopt", metavar="REF", help="the effect happened; REF is the provider's ID")
     ] = "",
-    absent: Annotated[bool, typer.Option("--absent", help="the effect did not happen and is retried")] = False,
+    absent: Annotated[bool, typer.Option("--absent", help="the effect did not happen and will be retried")] = False,
 ) -> int:
     session: Session = context.obj
-    form = session.output("json")
+    output_format = session.output("json")
     if not reason:
-        raise UsageProblem("--reason: required")
+        raise UsageProblem("--reason is required")
     if bool(adopt) == absent:
-        raise UsageProblem("either --adopt REF or --absent")
+        raise UsageProblem("specify exactly one of --adopt REF and --absent")
     body: dict[str, Any] = {"id": _effect_id(session, effect), "reason": reason}
     body |= {"absent": True} if absent else {"adopt": adopt}
-    answer = session.client.send("POST", paths.RESOLVE, body)
-    if form:
-        emit_json(answer)
+    response = session.client.send("POST", paths.RESOLVE, body)
+    if output_format:
+        emit_json(response)
         return 0
-    out(safe(f"effect {answer.get('id')} is {answer.get('state')}"))
-    owner = answer.get("owner") or {}
+    out(safe(f"effect {response.get('id')} is {response.get('state')}"))
+    owner = response.get("owner") or {}
     say(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
     return 0
 
 
 def _effect_id(session: Session, text: str) -> str:
-    """The id of the open effect with a key. Any other text with a colon is an id itself."""
-    found = [
+    """Return the ID of the unresolved effect with this key. If none has it, text with a colon is taken as an ID."""
+    ids = [
         str(effect["id"])
         for effect in session.client.get(paths.EFFECTS).get("items", [])
         if effect.get("key") == text and effect.get("state") in ("pending", "indeterminate")
     ]
-    if len(found) == 1:
-        return found[0]
-    if not found and ":" in text:
+    if len(ids) == 1:
+        return ids[0]
+    if not ids and ":" in text:
         return text
-    if not found:
-        message = f'no open effect has the key "{safe(text)}"'
+    if not ids:
+        message = f'no unresolved effect has the key "{safe(text)}"'
         raise ServerRefused(404, "NotFound", message, hint="rmctl get effects -o json")
-    raise UsageProblem(f'{len(found)} open effects have the key "{safe(text)}"; which: {", ".join(found)}')
+    raise UsageProblem(f'{len(ids)} unresolved effects have the key "{safe(text)}"; specify one of {", ".join(ids)}')
 
 
 @runs_app.callback(invoke_without_command=True)
@@ -198,7 +200,7 @@ def runs(context: typer.Context) -> int:
     return show_records(session, ["runs"], session.output("wide", "json", "yaml", "jsonpath"))
 
 
-@runs_app.command("resume", help="Resume a run that waits for a person.")
+@runs_app.command("resume", help="Resume a run that is waiting for manual intervention.")
 def resume(
     context: typer.Context,
     run: Run,
@@ -206,14 +208,16 @@ def resume(
     value: Annotated[
         str | None, typer.Option("--value", metavar="JSON", help="the pending step happened, with this result")
     ] = None,
-    absent: Annotated[bool, typer.Option("--absent", help="the pending step did not happen and is run now")] = False,
+    absent: Annotated[
+        bool, typer.Option("--absent", help="the pending step did not happen and will be run now")
+    ] = False,
 ) -> int:
     if absent and value is not None:
-        raise UsageProblem("either --value JSON or --absent")
+        raise UsageProblem("--value and --absent cannot be combined")
     body: dict[str, Any] = {"absent": True} if absent else {}
     if value is not None:
         try:
-            body["value"] = json.loads(value, parse_constant=_refuse_constant)
+            body["value"] = json.loads(value, parse_constant=_reject_constant)
         except ValueError:
             raise UsageProblem(f"--value: expected JSON, such as '\"text\"' or 3, got {safe(value)}") from None
     return _control(context.obj, "resume", run, reason, body)
@@ -229,32 +233,32 @@ def fork(context: typer.Context, run: Run, reason: Reason = "") -> int:
     return _control(context.obj, "fork", run, reason, {})
 
 
-def _control(session: Session, action: str, run: str, reason: str, more: dict[str, Any]) -> int:
-    form = session.output("json")
+def _control(session: Session, action: str, run: str, reason: str, extra_fields: dict[str, Any]) -> int:
+    output_format = session.output("json")
     if not reason:
-        raise UsageProblem("--reason: required")
-    body = {"run": _run_id(session, run), "do": action, "reason": reason, **more}
-    answer = session.client.send("POST", paths.CONTROL_RUNS, body)
-    if form:
-        emit_json(answer)
+        raise UsageProblem("--reason is required")
+    body = {"run": _run_id(session, run), "do": action, "reason": reason, **extra_fields}
+    response = session.client.send("POST", paths.CONTROL_RUNS, body)
+    if output_format:
+        emit_json(response)
         return 0
-    out(safe(f"run {answer.get('id')} is {answer.get('state')}"))
-    owner = answer.get("owner") or {}
+    out(safe(f"run {response.get('id')} is {response.get('state')}"))
+    owner = response.get("owner") or {}
     say(session.scope_commands(f"Next: rmctl describe {safe(subject(owner))}", str(owner.get("project") or "")))
     return 0
 
 
-def _refuse_constant(text: str) -> Any:
+def _reject_constant(text: str) -> Any:
     raise ValueError(text)
 
 
 def _run_id(session: Session, text: str) -> str:
-    """The id that starts with `text`. Raises UsageProblem unless there is exactly one."""
+    """Return the run ID that starts with `text`. Raises UsageProblem unless exactly one does."""
     if not text:
-        raise UsageProblem("RUN: expected the id of a run, or its first characters", hint="rmctl runs")
-    found = [str(found["id"]) for found in session.client.get(paths.RUNS, {"id": text}).get("items", [])]
-    if len(found) == 1:
-        return found[0]
-    if not found:
-        raise UsageProblem(f'no run has an id that starts with "{safe(text)}"', hint="rmctl runs")
-    raise UsageProblem(f'{len(found)} runs have an id that starts with "{safe(text)}"', hint="rmctl runs")
+        raise UsageProblem("RUN: expected a run ID or a prefix of one", hint="rmctl runs")
+    ids = [str(run["id"]) for run in session.client.get(paths.RUNS, {"id": text}).get("items", [])]
+    if len(ids) == 1:
+        return ids[0]
+    if not ids:
+        raise UsageProblem(f'no run ID starts with "{safe(text)}"', hint="rmctl runs")
+    raise UsageProblem(f'{len(ids)} run IDs start with "{safe(text)}"', hint="rmctl runs")

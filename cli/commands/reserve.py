@@ -1,4 +1,4 @@
-"""`rmctl reserve`: reserves devices and capacity of a pool for a time."""
+"""`rmctl reserve`: reserves devices and capacity in a pool for a period of time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ANSWER_SECONDS = "1m"
 
 
 class Answered(Value):
-    """Reached once the reservation was placed or waits, but not while others make room for it."""
+    """Reached once the reservation is placed or pending, but not while it is preempting other reservations."""
 
     def reached(self, document: Document) -> bool:
         return super().reached(document) and not (document.get("status") or {}).get("victims")
@@ -50,37 +50,38 @@ def reserve(
     vcpu: Annotated[float | None, typer.Option(metavar="N", help="vCPU on the same node")] = None,
     memory: Annotated[int | None, typer.Option(metavar="MIB", help="memory on the same node")] = None,
     cores: Annotated[int | None, typer.Option(metavar="N", help="whole cores on the same node")] = None,
-    whole_node: Annotated[bool, typer.Option("--whole-node", help="a whole node")] = False,
-    gang: Annotated[int | None, typer.Option(metavar="N", help="number of copies, reserved all or none")] = None,
+    whole_node: Annotated[bool, typer.Option("--whole-node", help="reserve an entire node")] = False,
+    gang: Annotated[int | None, typer.Option(metavar="N", help="number of replicas to reserve, all or nothing")] = None,
     domain: Annotated[
-        str, typer.Option(metavar="LABEL", help="node label that a gang shares [default: fabric.domain]")
+        str, typer.Option(metavar="LABEL", help="node label that a gang's nodes must share [default: fabric.domain]")
     ] = "",
     length: Annotated[
-        str, typer.Option("--for", metavar="DURATION", help="length of the reservation [default: until it is deleted]")
+        str,
+        typer.Option("--for", metavar="DURATION", help="duration of the reservation [default: until it is deleted]"),
     ] = "",
-    start: Annotated[str, typer.Option(metavar="TIME", help="start, in RFC 3339 format [default: now]")] = "",
-    end: Annotated[str, typer.Option(metavar="TIME", help="end, in RFC 3339 format, instead of --for")] = "",
+    start: Annotated[str, typer.Option(metavar="TIME", help="start time in RFC 3339 format [default: now]")] = "",
+    end: Annotated[str, typer.Option(metavar="TIME", help="end time in RFC 3339 format, instead of --for")] = "",
     tenant: Annotated[str, typer.Option(metavar="NAME", help="tenant whose dedicated nodes may be used")] = "",
     holder: Annotated[str, typer.Option(metavar="TEXT", help="person or team that the reservation is for")] = "",
     binding: Annotated[
-        str, typer.Option(metavar="host|node|kubernetes", help="use of the devices [default: host]")
+        str, typer.Option(metavar="host|node|kubernetes", help="how the devices are used [default: host]")
     ] = "",
     preemptible: Annotated[
-        bool, typer.Option("--preemptible", help="let reservations with --preempts take its place")
+        bool, typer.Option("--preemptible", help="allow reservations with --preempts to displace this one")
     ] = False,
     preempts: Annotated[
-        bool, typer.Option("--preempts", help="if nothing is free, take the place of preemptible reservations")
+        bool, typer.Option("--preempts", help="displace preemptible reservations if no capacity is free")
     ] = False,
     dry_run: Annotated[
-        str, typer.Option(metavar="[=server]", help="show where it would be placed; store nothing")
+        str, typer.Option(metavar="[=server]", help="show where it would be placed, without storing it")
     ] = "",
     timeout: Annotated[
-        str, typer.Option(metavar="DURATION", help="time limit for the placement decision")
+        str, typer.Option(metavar="DURATION", help="timeout for the placement decision")
     ] = ANSWER_SECONDS,
 ) -> int:
-    """Reserve devices and capacity of a pool. Exits 6 if nothing is free; the reservation then waits."""
+    """Reserve devices and capacity in a pool. Exits 6 if nothing is free, in which case the reservation is queued."""
     session: Session = context.obj
-    limit = seconds(timeout, "--timeout")
+    timeout_seconds = seconds(timeout, "--timeout")
     _check_flags(gpus=gpus, gpu_units=gpu_units, selector=selector, nvlink=nvlink, gang=gang, domain=domain)
     devices = [_device_request({"count": gpus}, selector, nvlink=nvlink)] if gpus is not None else []
     if gpu_units is not None:
@@ -114,38 +115,40 @@ def reserve(
         return _preview(session, document)
     (item,) = session.client.send("POST", paths.BATCH, {"fieldManager": MANAGER, "documents": [document]})["items"]
     if item.get("outcome") == "configured":
-        say(f"{target} already existed and was changed")
-    await_goal(session, [target], ANSWERED, limit)
+        say(f"{target} already existed and was updated")
+    await_goal(session, [target], ANSWERED, timeout_seconds)
     return _print_outcome(session, target)
 
 
 def _preview(session: Session, document: dict[str, Any]) -> int:
-    form = session.output("json", "yaml")
+    output_format = session.output("json", "yaml")
     (item,) = session.client.send("POST", paths.PLAN, {"fieldManager": MANAGER, "documents": [document]})["items"]
     preview = item.get("preview") or {}
-    if form:
-        emit(preview, form)
+    if output_format:
+        emit(preview, output_format)
     else:
         out_lines(preview_lines(preview))
     return 0 if preview.get("fits") else NO_PLACE
 
 
 def _print_outcome(session: Session, target: Target) -> int:
-    form = session.output("json", "yaml", "name")
-    found = fetch(session, target)
-    booked = holds(found, "Booked") and not holds(found, "Unschedulable")
-    if form:
-        emit(found, form)
+    output_format = session.output("json", "yaml", "name")
+    reservation = fetch(session, target)
+    booked = holds(reservation, "Booked") and not holds(reservation, "Unschedulable")
+    if output_format:
+        emit(reservation, output_format)
     elif booked:
-        status = found.get("status") or {}
-        for held in status.get("allocations") or ():
-            devices = ", ".join(str(device.get("id")) for device in held.get("devices") or ())
-            out(f"{target} booked on {held.get('node')}" + (f": {devices}" if devices else ""))
-    elif (found.get("status") or {}).get("phase") == "expired":
-        out(f"{target} has expired: {condition(found, 'Booked').get('message', '')}")
+        status = reservation.get("status") or {}
+        for allocation in status.get("allocations") or ():
+            devices = ", ".join(str(device.get("id")) for device in allocation.get("devices") or ())
+            out(f"{target} booked on {allocation.get('node')}" + (f": {devices}" if devices else ""))
+    elif (reservation.get("status") or {}).get("phase") == "expired":
+        out(f"{target} has expired: {condition(reservation, 'Booked').get('message', '')}")
     else:
-        why = condition(found, "Unschedulable").get("message") or condition(found, "Booked").get("message", "")
-        out(f"{target} waits: {why}")
+        reason = condition(reservation, "Unschedulable").get("message") or condition(reservation, "Booked").get(
+            "message", ""
+        )
+        out(f"{target} is waiting: {reason}")
         say(session.scope_commands(f"Next: rmctl wait {target} --for=condition=Booked, or rmctl delete {target}"))
     return 0 if booked else NO_PLACE
 
@@ -157,7 +160,7 @@ def _device_request(amount: dict[str, Any], selector: str, *, nvlink: bool) -> d
 def _check_flags(
     *, gpus: int | None, gpu_units: int | None, selector: str, nvlink: bool, gang: int | None, domain: str
 ) -> None:
-    """Raises UsageProblem for a flag without the flag that it refines."""
+    """Raise UsageProblem if a flag is used without the flag that it depends on."""
     if selector and gpus is None and gpu_units is None:
         raise UsageProblem("--selector requires --gpus or --gpu-units")
     if nvlink and gpus is None:
@@ -167,21 +170,21 @@ def _check_flags(
 
 
 def _milli(vcpu: float) -> int:
-    """Thousandths of a vCPU. Raises UsageProblem for a fraction of one."""
+    """Convert vCPUs to millicores. Raises UsageProblem unless the result is a positive integer."""
     milli = round(vcpu * 1000) if isfinite(vcpu) else 0
     if milli < 1 or abs(vcpu * 1000 - milli) > 1e-6:
-        raise UsageProblem(f"--vcpu {vcpu:g}: must be a multiple of 0.001 above zero")
+        raise UsageProblem(f"--vcpu {vcpu:g}: must be a positive multiple of 0.001")
     return milli
 
 
 def _whole_seconds(length: str) -> int:
-    """Raises UsageProblem for a fraction of a second."""
+    """Parse a duration. Raises UsageProblem unless it is a whole number of seconds."""
     span = seconds(length, "--for")
     if span != int(span):
-        raise UsageProblem(f"--for {length}: must be whole seconds")
+        raise UsageProblem(f"--for {length}: must be a whole number of seconds")
     return int(span)
 
 
 def _without_defaults(**fields: Any) -> dict[str, Any]:
-    """The fields that are set; the server fills in the others."""
+    """Drop unset fields, so that the server applies its defaults."""
     return {name: value for name, value in fields.items() if value is not False and value not in (None, "", [], {})}

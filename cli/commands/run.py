@@ -35,11 +35,11 @@ ENDED = ("completed", "dropped")
 EVICTIONS = ("evicted", "reclaimed", "preempted")
 OUTPUT_SECONDS = 30.0
 KEPT_MIB = 2048
-"""As much output as a node keeps of all jobs by default, so that a slow reader of stdout misses none."""
+"""Equal to a node's default log space for all jobs, so that a slow reader of stdout loses no output."""
 UNESCAPED = re.compile(r"(?<!\$)\$\{(?!(?:node\.address|job\.[-a-z0-9/]+\.(?:address|port|all))\})")
-"""A `${` that is neither escaped nor the start of a reference to an address."""
+"""Matches a `${` that is neither escaped nor the start of an address reference."""
 MOST_REPEATED = 32 * 1024 * 1024
-"""Bytes of output that are read again after a lost connection, to go on behind them."""
+"""The maximum amount of output to read again and skip in order to resume after a lost connection."""
 
 
 def run(
@@ -49,12 +49,10 @@ def run(
     ] = None,
     name: Annotated[str, typer.Option(metavar="NAME", help="name of the bundle [default: run- and a number]")] = "",
     image: Annotated[
-        str, typer.Option(metavar="IMAGE", help="container image to run it in; without COMMAND, its own command runs")
+        str, typer.Option(metavar="IMAGE", help="container image to run in; without COMMAND, runs its default command")
     ] = "",
-    pool: Annotated[
-        str, typer.Option(metavar="POOL", help="pool whose nodes may run it [default: the only pool, or default]")
-    ] = "",
-    node: Annotated[str, typer.Option(metavar="NODE", help="the only node that may run it")] = "",
+    pool: Annotated[str, typer.Option(metavar="POOL", help="pool to run in [default: the only pool, or default]")] = "",
+    node: Annotated[str, typer.Option(metavar="NODE", help="run only on this node")] = "",
     cpu: Annotated[float, typer.Option(metavar="VCPU", help="vCPU that the command needs")] = 0.5,
     memory: Annotated[int, typer.Option(metavar="MIB", min=0, help="memory that the command needs, in MiB")] = 0,
     cores: Annotated[int, typer.Option(metavar="N", min=0, help="number of logical CPUs to pin the command to")] = 0,
@@ -63,22 +61,22 @@ def run(
         list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="environment variable; repeatable")
     ] = None,
     detach: Annotated[bool, typer.Option("--detach", help="do not wait for the command")] = False,
-    keep: Annotated[str, typer.Option(metavar="DURATION", help="how long its output is kept afterwards")] = "1h",
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit for finding a node")] = "",
+    keep: Annotated[str, typer.Option(metavar="DURATION", help="how long to retain the output after it exits")] = "1h",
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="how long to wait for a node")] = "",
 ) -> int:
     """Run a command on a node, print its output, and exit with its exit code.
 
-    Ctrl-C stops the command. It goes on if the connection is lost, and a drain lets it finish. Exits with 128 plus the
-    number of the signal that killed the command, 7 if there is no room for it before --timeout, and 8 if no node can
-    start it or it is evicted. It is never run twice.
+    Ctrl-C stops the command. It keeps running if the connection is lost, and a drain allows it to finish. Exits with
+    128 plus the signal number if the command is killed, 7 if it cannot be scheduled within --timeout, and 8 if no node
+    can start it or it is evicted. The command is never run twice.
     """
     session: Session = context.obj
     session.output()
     if not (command or image):
         raise UsageProblem("a command is required: rmctl run -- COMMAND [ARGUMENT]...")
-    limit = seconds(timeout, "--timeout") if timeout else None
+    timeout_seconds = seconds(timeout, "--timeout") if timeout else None
     bundle = target_named(BUNDLE, name or f"run-{secrets.token_hex(4)}")
-    asked = {
+    bundle_spec = {
         "pool": pool or (_pool_of(session, node) if node else _only_pool(session)),
         "deleteAfterSeconds": seconds(keep, "--keep"),
         "jobs": [
@@ -100,14 +98,14 @@ def run(
             }
         ],
     }
-    document = {"apiVersion": "rmctl/v1", "kind": BUNDLE.name, "metadata": {"name": bundle.name}, "spec": asked}
+    document = {"apiVersion": "rmctl/v1", "kind": BUNDLE.name, "metadata": {"name": bundle.name}, "spec": bundle_spec}
     session.client.send("POST", paths.collection(BUNDLE, session.project), document)
     if detach:
         out(str(bundle))
         say(session.scope_commands(f"Next: rmctl logs {bundle.name} -f"))
         return 0
     try:
-        return _attend(session, bundle, limit)
+        return _attach(session, bundle, timeout_seconds)
     except KeyboardInterrupt:
         _delete(session, bundle)
         raise
@@ -122,53 +120,56 @@ def _pool_of(session: Session, node: str) -> str:
     return str(spec(fetch(session, target_named(NODE, node)))["pool"])
 
 
-def _environment(words: Any) -> dict[str, str]:
-    for word in words:
-        if "=" not in word[1:]:
-            raise UsageProblem(f'--env "{word}": must be NAME=VALUE')
-    return {name: _verbatim(value) for name, value in (word.split("=", 1) for word in words)}
+def _environment(assignments: Any) -> dict[str, str]:
+    for assignment in assignments:
+        if "=" not in assignment[1:]:
+            raise UsageProblem(f'--env "{assignment}": must be NAME=VALUE')
+    return {name: _verbatim(value) for name, value in (assignment.split("=", 1) for assignment in assignments)}
 
 
 def _verbatim(text: str) -> str:
-    """Escapes every `${`, so that the text reaches the command unchanged.
+    """Escape each `${` so that the text reaches the command unchanged.
 
-    The escape `$${` and references to addresses keep their meaning. Neither is of use in a shell.
+    The `$${` escape and address references keep their meaning, since neither is useful in a shell.
     """
     return UNESCAPED.sub("$${", text)
 
 
-def _attend(session: Session, bundle: Target, limit: float | None) -> int:
-    """Wait until the command has started, print its output until it ends, and return its exit code."""
+def _attach(session: Session, bundle: Target, timeout_seconds: float | None) -> int:
+    """Wait for the command to start, print its output until it exits, and return its exit code."""
     job = Target(JOB, JobKey(bundle.name, ROLES[0], JOB_NAME).wire)
     try:
-        _await_start(session, job, limit)
+        _await_start(session, job, timeout_seconds)
     except (Stalled, TimedOut):
         _delete(session, bundle)
         raise
-    output, outage, patience = Output(session, job), Outage(session), None
+    output, outage, output_deadline = Output(session, job), Outage(session), None
     outage.end()
     while True:
         try:
             output.follow()
-            found = fetch(session, job)
+            document = fetch(session, job)
             outage.end()
-            if status(found).get("phase") in ENDED:
-                patience = patience or Deadline(OUTPUT_SECONDS)
-                if _is_complete(output, patience):
+            if status(document).get("phase") in ENDED:
+                output_deadline = output_deadline or Deadline(OUTPUT_SECONDS)
+                if _is_complete(output, output_deadline):
                     output.print_stored_end()
-                    return _check_output(output, _exit_code(found))
+                    return _check_output(output, _exit_code(document))
         except Unreachable as error:
             if output.printed > MOST_REPEATED:
-                raise Unreachable(error.message, hint=f"the command goes on: rmctl logs {bundle.name} -f") from None
+                hint = f"the command is still running: rmctl logs {bundle.name} -f"
+                raise Unreachable(error.message, hint=hint) from None
             outage.report(error)
         time.sleep(RETRY_SECONDS)
 
 
-def _await_start(session: Session, job: Target, limit: float | None) -> None:
-    """Say why the command waits. Raises TimedOut, and Stalled if no node can start it."""
-    progress, why, previous = LineProgress(), "", None
+def _await_start(session: Session, job: Target, timeout_seconds: float | None) -> None:
+    """Wait for the command to start, reporting delays. Raises TimedOut, or Stalled if no node can start it."""
+    progress, explanation, previous = LineProgress(), "", None
     try:
-        for change in watch(session, Topic(JOB, {"fieldSelector": f"metadata.name={job.name}"}), Deadline(limit)):
+        for change in watch(
+            session, Topic(JOB, {"fieldSelector": f"metadata.name={job.name}"}), Deadline(timeout_seconds)
+        ):
             if change.type == "SYNCED":
                 continue
             if change.type == "DELETED":
@@ -176,22 +177,24 @@ def _await_start(session: Session, job: Target, limit: float | None) -> None:
             state, cause = ready(change.document), blocker(change.document)
             if status(change.document).get("phase") in STARTED:
                 return
-            if found := stalled(change.document):
-                raise Stalled(str((cause or found).get("message")))
-            why, reason = state.message, cause.get("reason")
+            if stall := stalled(change.document):
+                raise Stalled(str((cause or stall).get("message")))
+            explanation, reason = state.message, cause.get("reason")
             # A delay is reported once, since its message changes with the progress of an image pull.
             if state.reason in BLOCKING or (reason in START_BLOCKERS and not reason == previous == "StartDelayed"):
-                progress.update(str(job), why)
+                progress.update(str(job), explanation)
             previous = reason or previous
     except TimeoutError:
-        raise TimedOut(f"the command has not started after {format_duration(limit or 0)}: {why}") from None
+        raise TimedOut(
+            f"the command has not started after {format_duration(timeout_seconds or 0)}: {explanation}"
+        ) from None
 
 
-def _is_complete(output: Output, patience: Deadline) -> bool:
-    """Whether all output was printed. After a restart of the server, a node may need some time to connect again."""
+def _is_complete(output: Output, deadline: Deadline) -> bool:
+    """Return True once no more output is expected. After a server restart, the node may need time to reconnect."""
     if output.missing or output.cut:
         try:
-            patience.left()
+            deadline.left()
         except TimeoutError:
             if not output.cut:
                 warn(f"{output.missing} did not return the end of the output")
@@ -201,24 +204,24 @@ def _is_complete(output: Output, patience: Deadline) -> bool:
 
 
 def _check_output(output: Output, code: int) -> int:
-    """The exit code of the command. Raises CliError if it is 0 although output is missing."""
+    """Return the command's exit code. Raises CliError if the command succeeded but some output was lost."""
     if not (output.lost or output.cut):
         return code
     amount = size_of(output.lost) if output.lost else "some"
-    problem = f"{amount} of the command's output was lost: the node removed it before it was read"
+    problem = f"{amount} of the command's output was lost: the node discarded it before it was read"
     if output.cut:
         part = "beginning" if output.only_end else "end"
         problem = f"the {part} of the command's output was lost: {output.missing or 'the node'} did not return it"
     if code == 0:
-        raise CliError(problem, hint="let the command write a file, or print less, as with gzip")
+        raise CliError(problem, hint="redirect the output to a file, or reduce it with gzip")
     warn(problem)
     return code
 
 
 class Output:
-    """Prints the output of a job: bytes as they are, or escaped on a terminal.
+    """Prints a job's output: raw bytes, or escaped text on a terminal.
 
-    `printed` is the place in the output that was reached, and `lost` counts the bytes before it that were missing.
+    `printed` is the current offset in the output, and `lost` counts the missing bytes before that offset.
     """
 
     def __init__(self, session: Session, job: Target) -> None:
@@ -229,44 +232,44 @@ class Output:
         self.printed = 0
         self.lost = 0
         self.cut = False
-        """Whether the server itself has too little of the output to go on."""
+        """True if the server's stored output is too incomplete to continue from."""
         self.only_end = False
-        """Whether nothing but the end of the output was printed."""
+        """True if only the tail of the output was printed."""
         self.missing = ""
-        """The nodes that did not return the output when it was last asked for."""
+        """The nodes that did not return output for the last request."""
 
     def follow(self) -> None:
-        """Print what was not printed yet, until the job ends or the server does. Raises Unreachable."""
+        """Print any new output until the job finishes or the server closes the stream. Raises Unreachable."""
         headers: dict[str, str] = {}
-        at, self.cut = 0, False
+        offset, self.cut = 0, False
         for part in stream_output(self._session, self._path, {"follow": "1", "untilEnd": "1"}, headers):
             attempt = headers.get("rmctl-log-attempt", self._attempt)
             if attempt != self._attempt:
                 self._attempt, self.printed = attempt, 0
             if part == 0 or {"rmctl-log-stored", "rmctl-log-truncated"} <= headers.keys():
-                self.cut = True  # the place of what follows is unknown, until the node returns the output itself
+                self.cut = True  # the offset is unknown until the node itself serves the output
                 break
             if isinstance(part, int):
-                at += part
-                self._skip_to(at)
+                offset += part
+                self._skip_to(offset)
             else:
-                self._write(part[max(0, self.printed - at) :])
-                at += len(part)
-                self.printed = max(self.printed, at)
+                self._write(part[max(0, self.printed - offset) :])
+                offset += len(part)
+                self.printed = max(self.printed, offset)
         self.missing = headers.get("rmctl-log-stored") or headers.get("rmctl-log-missing") or ""
 
     def print_stored_end(self) -> None:
-        """If the node has returned nothing, print the whole lines of the end that the server has."""
+        """If the node returned nothing, print the complete lines of the tail stored on the server."""
         if self.cut and not self.printed:
             parts = stream_output(self._session, self._path, {}, {})
-            end = b"".join(part for part in parts if isinstance(part, bytes))
-            self._write(end.partition(b"\n")[2] or end)
-            self.only_end = bool(end)
+            tail = b"".join(part for part in parts if isinstance(part, bytes))
+            self._write(tail.partition(b"\n")[2] or tail)
+            self.only_end = bool(tail)
 
-    def _skip_to(self, place: int) -> None:
-        if place > self.printed:
-            self.lost += place - self.printed
-            self.printed = place
+    def _skip_to(self, offset: int) -> None:
+        if offset > self.printed:
+            self.lost += offset - self.printed
+            self.printed = offset
             self._write(b"\n" if self._line_open else b"")
 
     def _write(self, data: bytes) -> None:
@@ -285,10 +288,10 @@ def _exit_code(job: Document) -> int:
     cause = last.get("cause") or legacy_cause(last.get("reason", ""), last.get("code"))  # older servers send none
     if cause in EVICTIONS:
         raise Stalled(
-            f"the command was evicted before it finished, and is not run again: {last.get('reason') or cause}"
+            f"the command was evicted before it finished and will not be retried: {last.get('reason') or cause}"
         )
     if cause == "outOfMemory":
-        say(f"rmctl: {last.get('reason') or 'out of memory'}; --memory sets the limit")
+        say(f"rmctl: {last.get('reason') or 'out of memory'}; use --memory to raise the limit")
     if last.get("signal"):
         say(f"rmctl: the command was killed by {signal_name(last['signal'])}")
         return 128 + int(last["signal"])
@@ -298,8 +301,8 @@ def _exit_code(job: Document) -> int:
 
 
 def _delete(session: Session, bundle: Target) -> None:
-    """Stop the command, and leave nothing of it."""
-    session.client.close()  # the server may have closed the connection, which was idle meanwhile
+    """Stop the command and delete its bundle."""
+    session.client.close()  # the server may have closed the idle connection
     try:
         session.client.send(
             "DELETE", paths.item(bundle, session.project), {"kind": "DeleteOptions", "apiVersion": "v1"}

@@ -1,4 +1,4 @@
-"""`rmctl secret`: values that only jobs can read."""
+"""`rmctl secret`: manages secret values, which only jobs can read."""
 
 from __future__ import annotations
 
@@ -36,34 +36,34 @@ def set_(
 ) -> int:
     """Store a value, read from stdin or a hidden prompt. A trailing newline is removed."""
     session: Session = context.obj
-    form = session.output("json")
+    output_format = session.output("json")
     path = _path(session, name, key)
     value = _read_value(f"{name} {key}")
-    answer = session.client.send("PUT", path, {"value": value})
-    if form:
-        emit(answer, form)
+    response = session.client.send("PUT", path, {"value": value})
+    if output_format:
+        emit(response, output_format)
         return 0
-    out(safe(f"secret/{name} {key} {answer.get('outcome')}"))
+    out(safe(f"secret/{name} {key} {response.get('outcome')}"))
     if len(value) < MIN_MASKED_CHARACTERS:
         warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
-    say(f"Jobs get the value when they next start, with secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
+    say(f"Jobs receive the value on their next start via secretEnv: {{NAME: {{secret: {name}, key: {key}}}}}")
     return 0
 
 
 @app.command("list")
 def list_(context: typer.Context) -> int:
-    """List the secrets of a project: their keys, and a digest that changes with the value."""
+    """List a project's secrets, with their keys and a digest that changes whenever the value does."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
-    found = session.client.get(_path(session)).get("items", [])
-    if form:
-        emit(listed(found), form)
+    output_format = session.output("json", "yaml")
+    entries = session.client.get(_path(session)).get("items", [])
+    if output_format:
+        emit(listed(entries), output_format)
         return 0
-    if not found:
+    if not entries:
         say(f"no secrets in project {session.project}")
         return 0
-    around = World(session.now())
-    out_lines(lines([HEADER, *(_cells(one, around) for one in found)]))
+    world = World(session.now())
+    out_lines(lines([HEADER, *(_cells(entry, world) for entry in entries)]))
     return 0
 
 
@@ -73,12 +73,12 @@ def delete(
     name: Name,
     key: Annotated[str, typer.Argument(metavar="[KEY]", help="key to delete [default: all]")] = "",
 ) -> int:
-    """Delete a secret, or one key of it. Running jobs keep the value, but cannot restart or move without it."""
+    """Delete a secret, or one of its keys. Running jobs keep the value, but cannot restart or move without it."""
     session: Session = context.obj
-    form = session.output("json")
-    answer = session.client.send("DELETE", _path(session, name, key))
-    if form:
-        emit(answer, form)
+    output_format = session.output("json")
+    response = session.client.send("DELETE", _path(session, name, key))
+    if output_format:
+        emit(response, output_format)
     else:
         out(safe(f"secret/{name} {key + ' ' if key else ''}deleted"))
     return 0
@@ -94,12 +94,12 @@ def _path(session: Session, name: str = "", key: str = "") -> str:
     return "/".join([f"{paths.ROOT}/namespaces/{session.project}/secrets", *parts])
 
 
-def _read_value(what: str) -> str:
-    """A value from stdin; on the command line other users could see it. Raises BadManifest."""
+def _read_value(label: str) -> str:
+    """Read the value from stdin, because other users can see command-line arguments. Raises BadManifest."""
     if sys.stdin is not None and sys.stdin.isatty():
         from getpass import getpass
 
-        return _decode(getpass(f"Value of {what}: ").encode())
+        return _decode(getpass(f"Value for {label}: ").encode())
     data = sys.stdin.buffer.read(MAX_BYTES + 2) if sys.stdin is not None else b""
     return _decode(data)
 
@@ -113,10 +113,10 @@ def _decode(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise BadManifest([Problem("stdin", f"not UTF-8 at byte {error.start}")]) from None
+        raise BadManifest([Problem("stdin", f"invalid UTF-8 at byte {error.start}")]) from None
 
 
-def _cells(one: dict[str, Any], around: World) -> tuple[str, ...]:
-    used = abridged(one.get("usedBy") or (), MAX_NAMED_USERS)
-    digest = "value missing" if one.get("missing") else str(one.get("digest", ""))
-    return (str(one.get("name")), str(one.get("key")), digest, around.age(one.get("setAt")), used or "-")
+def _cells(entry: dict[str, Any], world: World) -> tuple[str, ...]:
+    used_by = abridged(entry.get("usedBy") or (), MAX_NAMED_USERS)
+    digest = "value missing" if entry.get("missing") else str(entry.get("digest", ""))
+    return (str(entry.get("name")), str(entry.get("key")), digest, world.age(entry.get("setAt")), used_by or "-")

@@ -1,4 +1,4 @@
-"""`rmctl server` and `rmctl version`: run a server, show its status, stop it, and print the versions."""
+"""`rmctl server`: runs a server, shows its status, or stops it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ LABELS = {"startedAt": "started", "listeners": "addresses", "queueDepth": "queue
 def server(
     context: typer.Context,
     data: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="data folder [default: RM_DATA, else ~/.local/state/rmctl]")
+        Path | None, typer.Option(metavar="DIR", help="data directory [default: RM_DATA, or ~/.local/state/rmctl]")
     ] = None,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} [default: SQLite in DIR]")] = None,
     http: Annotated[
@@ -42,15 +42,15 @@ def server(
     agents: Annotated[
         list[str] | None, typer.Option(metavar="ADDRESS", help="additional address for agents, HOST:PORT; repeatable")
     ] = None,
-    config: Annotated[Path | None, typer.Option(metavar="FILE", help="settings file, TOML")] = None,
+    config: Annotated[Path | None, typer.Option(metavar="FILE", help="settings file in TOML format")] = None,
     log: Annotated[
-        str | None, typer.Option(metavar="json|text", help="log format [default: text on a terminal, else json]")
+        str | None, typer.Option(metavar="json|text", help="log format [default: text on a terminal, otherwise json]")
     ] = None,
     dev: Annotated[
-        list[str] | None, typer.Option(metavar="KIND", help="run reconciles of this custom kind in this terminal")
+        list[str] | None, typer.Option(metavar="KIND", help="run this custom kind's reconciles in this terminal")
     ] = None,
 ) -> int:
-    """Run a server until SIGTERM. It listens on the unix sockets DIR/rmctl.sock and DIR/agents.sock."""
+    """Run a server until SIGTERM. It listens on the Unix sockets DIR/rmctl.sock and DIR/agents.sock."""
     if context.invoked_subcommand is not None:
         return 0
     if dev:
@@ -73,37 +73,53 @@ def server(
 
 @app.command("status")
 def status(context: typer.Context) -> int:
-    """Show the process, version, addresses and store of the server."""
+    """Show the server's process, version, addresses and store."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "jsonpath")
-    found = session.client.get(paths.SERVER)
-    if form:
-        emit(found, form)
+    output_format = session.output("json", "yaml", "jsonpath")
+    info = session.client.get(paths.SERVER)
+    if output_format:
+        emit(info, output_format)
         return 0
-    since = World(session.now()).since(found.get("startedAt"))
-    uptime = f", up {format_duration(since)}" if since is not None else ""
-    out(f"server running at {session.address}, pid {found.get('pid')}{uptime}")
+    uptime_seconds = World(session.now()).since(info.get("startedAt"))
+    uptime = f", up {format_duration(uptime_seconds)}" if uptime_seconds is not None else ""
+    out(f"server running at {session.address}, pid {info.get('pid')}{uptime}")
     out()
     hidden = ("pid", "kind", "apiVersion", "metadata")
-    out_lines(lines([(LABELS.get(key, key), _cell(value)) for key, value in found.items() if key not in hidden]))
+    out_lines(lines([(LABELS.get(key, key), _cell(value)) for key, value in info.items() if key not in hidden]))
     return 0
 
 
-def list_servers(session: Session, names: list[str], form: str, *, headers: bool) -> int:
-    """`rmctl get servers`."""
-    found = [one for one in session.client.get(f"{paths.SERVER}/members")["items"] if not names or one["name"] in names]
-    if missing := sorted(set(names) - {one["name"] for one in found}):
+def list_servers(session: Session, names: list[str], output_format: str, *, headers: bool) -> int:
+    """Implement `rmctl get servers`."""
+    members = [
+        member
+        for member in session.client.get(f"{paths.SERVER}/members")["items"]
+        if not names or member["name"] in names
+    ]
+    if missing := sorted(set(names) - {member["name"] for member in members}):
         raise ServerRefused(404, "NotFound", f'server "{safe(missing[0])}": not found', hint="rmctl get servers")
-    if form == "name":
-        out_lines([safe(one["name"]) for one in found])
-    elif form not in ("", "wide"):
-        emit(listed(found), form)
+    if output_format == "name":
+        out_lines([safe(member["name"]) for member in members])
+    elif output_format not in ("", "wide"):
+        emit(listed(members), output_format)
     else:
         world = World(session.now())
-        rows = [("NAME", "STATE", "NODES", "AGE", "HEARD", "VERSION", "ADDRESS")] if headers else []
-        for one in found:
-            age, heard = (format_age(max(world.since(one[key]) or 0, 0)) for key in ("startedAt", "renewedAt"))
-            rows.append((one["name"], one["state"], str(one["nodes"]), age, heard, one["version"], one["address"]))
+        rows = [("NAME", "STATE", "NODES", "AGE", "HEARTBEAT", "VERSION", "ADDRESS")] if headers else []
+        for member in members:
+            age, heartbeat_age = (
+                format_age(max(world.since(member[key]) or 0, 0)) for key in ("startedAt", "renewedAt")
+            )
+            rows.append(
+                (
+                    member["name"],
+                    member["state"],
+                    str(member["nodes"]),
+                    age,
+                    heartbeat_age,
+                    member["version"],
+                    member["address"],
+                )
+            )
         out_lines(lines(rows))
     return 0
 
@@ -111,22 +127,24 @@ def list_servers(session: Session, names: list[str], form: str, *, headers: bool
 @app.command("stop")
 def stop(
     context: typer.Context,
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit")] = STOP_TIMEOUT,
+    timeout: Annotated[
+        str, typer.Option(metavar="DURATION", help="how long to wait for the server to exit")
+    ] = STOP_TIMEOUT,
     abort_migrations: Annotated[
-        bool, typer.Option("--abort-migrations", help="first abort the moves whose jobs still run on their old nodes")
+        bool, typer.Option("--abort-migrations", help="first abort migrations whose jobs are still on the source node")
     ] = False,
 ) -> int:
-    """Stop the server and wait until it has exited. Jobs keep running. Exits 7 on timeout.
+    """Stop the server and wait for it to exit. Jobs keep running. Exits 7 on timeout.
 
-    The next server continues the moves that are under way.
+    Migrations in progress continue when the server next starts.
     """
     session: Session = context.obj
-    limit = seconds(timeout, "--timeout")
+    timeout_seconds = seconds(timeout, "--timeout")
     session.output()
     try:
         pid = session.client.get(paths.SERVER).get("pid")
     except Unreachable as error:
-        if session.address.scheme != "unix" or not _absent(error):
+        if session.address.scheme != "unix" or not _is_not_listening(error):
             raise
         out(f"no server is running at {session.address}")
         return 0
@@ -134,25 +152,25 @@ def stop(
         from rmctl.cli.client.moves import abort_all
         from rmctl.controllers.messages import counted
 
-        aborted, left = abort_all(session, "the server stops")
-        say(f"{counted(aborted, 'move')} aborted, {left} go on with the next server")
+        aborted, remaining = abort_all(session, "the server is stopping")
+        say(f"{counted(aborted, 'migration')} aborted, {remaining} will continue when the server restarts")
     session.client.send("POST", paths.STOP, {})
     session.client.close()
-    _await_exit(session, limit, pid)
+    _await_exit(session, timeout_seconds, pid)
     out(f"server stopped, pid {pid}")
     say("Jobs keep running. To start the server again: rmctl server")
     return 0
 
 
-def _absent(error: Unreachable) -> bool:
-    """Whether no process listens, as opposed to one that does not answer."""
+def _is_not_listening(error: Unreachable) -> bool:
+    """Return True if nothing is listening, as opposed to a server that is not responding."""
     return error.errno in (errno.ENOENT, errno.ECONNREFUSED)
 
 
 def _has_exited(session: Session, error: Unreachable, pid: object) -> bool:
-    """Whether the data folder is free. A server closes its listeners first and removes its socket last."""
+    """Return True once the data directory is free. A server closes its listeners first and removes its socket last."""
     if session.address.scheme != "unix" or error.errno != errno.ECONNREFUSED:
-        return _absent(error)
+        return _is_not_listening(error)
     from rmctl.agent.shim.processes import stat
 
     process = stat(pid) if isinstance(pid, int) else None
@@ -187,5 +205,5 @@ def _cell(value: Any) -> str:
     if isinstance(value, list):
         return ", ".join(map(str, value)) or "-"
     if isinstance(value, dict):
-        return ", ".join(f"{key} {one}" for key, one in value.items()) or "-"
+        return ", ".join(f"{key} {item}" for key, item in value.items()) or "-"
     return str(value)

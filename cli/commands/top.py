@@ -1,4 +1,4 @@
-"""`rmctl top`: the claimed capacity of nodes and pools, and the largest claims of jobs."""
+"""`rmctl top`: shows the claimed capacity of nodes and pools, and the jobs with the largest claims."""
 
 from __future__ import annotations
 
@@ -23,36 +23,36 @@ from rmctl.resources.quantities import format_number, format_requirements
 KINDS = (POOL, NODE, JOB)
 NODES = ("NAME", "VCPU", "", "CORES", "MEMORY", "JOBS")
 POOLS = ("NAME", "VCPU", "", "NODES", "WAITING")
-JOBS = ("NAME", "VCPU", "ASKS", "NODE", "RESTARTS")
+JOBS = ("NAME", "VCPU", "REQUESTS", "NODE", "RESTARTS")
 
 
 def top(
     context: typer.Context,
     what: Annotated[str, typer.Argument(metavar="nodes|pools|jobs", show_default=False, help="[nodes]")] = "nodes",
     all_projects: AllProjects = False,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="only the rows")] = False,
+    no_headers: Annotated[bool, typer.Option("--no-headers", help="omit the header")] = False,
 ) -> int:
-    """Show claimed capacity, the fullest first. A claim is what a job requires, not what it uses."""
+    """Show claimed capacity, highest first. A claim is what a job requests, not what it actually uses."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
+    output_format = session.output("json", "yaml")
     kind = find_kind(what, KINDS)
     if kind is None:
         raise UsageProblem(f'"{what}": expected nodes, pools or jobs')
-    found = fetch_all(session, kind, project=ALL_PROJECTS if all_projects else "").items
-    if form:
-        emit(listed(found), form)
+    items = fetch_all(session, kind, project=ALL_PROJECTS if all_projects else "").items
+    if output_format:
+        emit(listed(items), output_format)
         return 0
     header, cells = {NODE.name: (NODES, _node), POOL.name: (POOLS, _pool), JOB.name: (JOBS, _job)}[kind.name]
     if kind is JOB:
-        found = _placed(found)
+        items = _placed(items)
     counts_own_jobs = kind is NODE and session.client.is_limited
     if counts_own_jobs:
-        found = _with_visible_jobs(session, found)
-    order = sorted(found, key=lambda item: (-_claimed(item), title(item)))
-    rows = [cells(item) for item in order]
+        items = _with_visible_jobs(session, items)
+    ranked = sorted(items, key=lambda item: (-_claimed(item), title(item)))
+    rows = [cells(item) for item in ranked]
     if all_projects and kind.namespaced:
         header = (PROJECT, *header)
-        rows = [(namespace(item), *row) for item, row in zip(order, rows, strict=True)]
+        rows = [(namespace(item), *row) for item, row in zip(ranked, rows, strict=True)]
     if rows:
         out_lines(lines(rows if no_headers else [header, *rows]))
     else:
@@ -65,7 +65,7 @@ def top(
 
 
 def _with_visible_jobs(session: Session, nodes: list[Document]) -> list[Document]:
-    """The server omits a node's job list for a limited token, so it is rebuilt from the token's own jobs."""
+    """Rebuild each node's job list from the visible jobs, because the server omits it for project-scoped tokens."""
     jobs = defaultdict(list)
     for job in _placed(fetch_all(session, JOB, project=ALL_PROJECTS).items):
         jobs[status(job)["node"]].append(title(job))
@@ -73,12 +73,12 @@ def _with_visible_jobs(session: Session, nodes: list[Document]) -> list[Document
 
 
 def _placed(jobs: list[Document]) -> list[Document]:
-    """Those that claim capacity."""
+    """Return the jobs that have a node, and therefore claim capacity."""
     return [job for job in jobs if status(job).get("node")]
 
 
 def _claimed(item: Document) -> float:
-    """The claimed share of a node or a pool; of a job, its vCPU."""
+    """Return the claimed fraction of a node or pool, or the vCPUs of a job."""
     match item.get("kind"):
         case "node":
             amount = _amount(item, "vcpu")
@@ -93,23 +93,23 @@ def _node(item: Document) -> tuple[str, ...]:
     vcpu, cores, memory = (_amount(item, name) for name in ("vcpu", "cores", "memory"))
     return (
         str(metadata(item).get("name")),
-        _of(vcpu),
+        _format_usage(vcpu),
         f"{_claimed(item):.0%}",
-        _of(cores),
-        f"{_of(memory)} MiB" if memory else "-",
+        _format_usage(cores),
+        f"{_format_usage(memory)} MiB" if memory else "-",
         str(len(status(item).get("jobs") or ())),
     )
 
 
 def _pool(item: Document) -> tuple[str, ...]:
-    found = status(item)
-    total, claimed = found.get("totalCapacity"), found.get("claimedCapacity")
+    pool_status = status(item)
+    total, claimed = pool_status.get("totalCapacity"), pool_status.get("claimedCapacity")
     return (
         str(metadata(item).get("name")),
         f"{format_number(claimed)} of {format_number(total)}",
         f"{_claimed(item):.0%}",
-        str(integer(found.get("nodeCount"))),
-        str(integer(found.get("waitingJobs"))),
+        str(integer(pool_status.get("nodeCount"))),
+        str(integer(pool_status.get("waitingJobs"))),
     )
 
 
@@ -125,11 +125,11 @@ def _job(item: Document) -> tuple[str, ...]:
 
 
 def _amount(item: Document, name: str) -> dict[str, Any]:
-    found = (status(item).get("capacity") or {}).get(name)
-    return found if isinstance(found, dict) else {}
+    amount = (status(item).get("capacity") or {}).get(name)
+    return amount if isinstance(amount, dict) else {}
 
 
-def _of(amount: dict[str, Any]) -> str:
+def _format_usage(amount: dict[str, Any]) -> str:
     return f"{format_number(amount.get('reserved'))} of {format_number(amount.get('cap'))}" if amount else "-"
 
 

@@ -1,4 +1,4 @@
-"""`rmctl version`: the versions of client and server, and their commits where they are known."""
+"""`rmctl version`: prints the client and server versions, and their commits if known."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from rmctl.resources.version import VERSION
 
 def version(
     context: typer.Context,
-    client: Annotated[bool, typer.Option("--client", help="print only the version of this client")] = False,
+    client: Annotated[bool, typer.Option("--client", help="print only the client version")] = False,
 ) -> int:
-    """Print the versions of client and server, and their commits if known. Exits 4 if no server answers."""
+    """Print the client and server versions, and their commits if known. Exits 4 if the server is unreachable."""
     session: Session = context.obj
-    form = session.output("json", "yaml")
-    found = {"client": VERSION, "clientCommit": find_commit()}
-    if not form:
-        out(_line(f"rmctl   {VERSION}", found["clientCommit"]))
+    output_format = session.output("json", "yaml")
+    versions = {"client": VERSION, "clientCommit": find_commit()}
+    if not output_format:
+        out(_line(f"rmctl   {VERSION}", versions["clientCommit"]))
     if not client:
-        answer = session.client.get(paths.VERSION)
-        found["server"] = _rmctl_version(str(answer.get("version") or answer.get("gitVersion") or ""))
-        dirty = "-dirty" if answer.get("gitTreeState") == "dirty" else ""
-        found["serverCommit"] = f"{answer.get('gitCommit') or ''}{dirty}"
-        if not form:
-            out(_line(f"server  {found['server']}  {session.address}", found["serverCommit"]))
-    if form:
-        emit({name: value for name, value in found.items() if value}, form)
+        response = session.client.get(paths.VERSION)
+        versions["server"] = _rmctl_version(str(response.get("version") or response.get("gitVersion") or ""))
+        dirty = "-dirty" if response.get("gitTreeState") == "dirty" else ""
+        versions["serverCommit"] = f"{response.get('gitCommit') or ''}{dirty}"
+        if not output_format:
+            out(_line(f"server  {versions['server']}  {session.address}", versions["serverCommit"]))
+    if output_format:
+        emit({name: value for name, value in versions.items() if value}, output_format)
     return 0
 
 
 def _line(start: str, commit: str) -> str:
-    """The commit comes last, so that scripts find the other columns in their places."""
+    """Append the commit last, so that the other columns keep their positions for scripts."""
     return safe(f"{start}  commit {commit}" if commit else start)
 
 
 def _rmctl_version(text: str) -> str:
-    """The last part of `v1.32.0+rmctl.0.1.0`, which starts with a version of the Kubernetes API."""
+    """Extract the rmctl version from a string such as `v1.32.0+rmctl.0.1.0`, which leads with a Kubernetes version."""
     return text.rpartition("+rmctl.")[2].removeprefix("v")

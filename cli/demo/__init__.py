@@ -1,1 +1,1 @@
-"""The fleet of `rmctl demo`."""
+"""The local fleet behind `rmctl demo`."""

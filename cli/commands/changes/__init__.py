@@ -1,1 +1,1 @@
-"""The verbs that change resources one by one, and undo such changes."""
+"""Commands that modify individual resources, and that undo such changes."""

@@ -1,4 +1,4 @@
-"""`rmctl delete`: deletes resources and waits for their cleanup, or skips it with --force."""
+"""`rmctl delete`: deletes resources and waits for their cleanup, which --force skips."""
 
 from __future__ import annotations
 
@@ -36,12 +36,16 @@ def delete(
     ] = None,
     selector: Annotated[
         str | None,
-        typer.Option("-l", "--selector", metavar="SELECTOR", help="delete the resources of KIND with these labels"),
+        typer.Option(
+            "-l", "--selector", metavar="SELECTOR", help="delete the resources of KIND that match this label selector"
+        ),
     ] = None,
     recursive: Annotated[bool, typer.Option("-R", "--recursive", help="include subdirectories")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until the resources are deleted")] = True,
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit of --wait")] = DEFAULT_TIMEOUT,
-    dry_run: Annotated[str, typer.Option("--dry-run", metavar="server", help="check, but delete nothing")] = "",
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = DEFAULT_TIMEOUT,
+    dry_run: Annotated[
+        str, typer.Option("--dry-run", metavar="server", help="validate the request without deleting anything")
+    ] = "",
     ignore_not_found: Annotated[
         bool,
         typer.Option(
@@ -49,49 +53,49 @@ def delete(
         ),
     ] = False,
     uid: Annotated[str, typer.Option(metavar="UID", help="delete only if the UID matches")] = "",
-    force: Annotated[bool, typer.Option("--force", help="delete now and ignore finalizers")] = False,
+    force: Annotated[bool, typer.Option("--force", help="delete immediately and ignore finalizers")] = False,
     reason: Annotated[
         str, typer.Option("--reason", metavar="TEXT", help="reason for the audit log; required with --force")
     ] = "",
 ) -> int:
-    """Delete resources, after stopping their jobs. Exits 3 if a named resource does not exist, 7 on timeout."""
+    """Stop the resources' jobs and delete the resources. Exits 3 if a named resource does not exist, 7 on timeout."""
     session: Session = context.obj
-    limit = seconds(timeout, "--timeout")
+    timeout_seconds = seconds(timeout, "--timeout")
     if dry_run not in ("", "server"):
         raise UsageProblem(f'--dry-run "{dry_run}": must be server')
     if force and dry_run:
         raise UsageProblem("--force and --dry-run cannot be combined")
     if force and not reason:
         raise UsageProblem("--force requires --reason, which is recorded in the audit log")
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if selector is None:
         targets = _targets(session, what or [], files or [], recursive)
     elif files:
         raise UsageProblem("-l and -f cannot be combined")
     else:
-        targets = _selected(session, what or [], selector)
-        ignore_not_found = True  # a selected resource may be deleted by someone else meanwhile
+        targets = _select_by_label(session, what or [], selector)
+        ignore_not_found = True  # another client may delete a selected resource first
     if uid and len(targets) != 1:
-        raise UsageProblem("--uid allows only one resource")
+        raise UsageProblem("--uid requires exactly one resource")
     if force:
-        return _force_delete(session, targets, uid, reason, form)
-    asked, missing, refused = _request_deletion(session, targets, uid, dry_run=bool(dry_run))
-    going = asked
-    while wait and going and not dry_run:
-        await_goal(session, going, Gone(), limit)
-        left = [target for target, _ in refused]  # a pool can go once the bundles of the same file have gone
-        going, gone, refused = _request_deletion(session, left, uid, dry_run=False)
-        asked, missing = asked + going, missing + gone
+        return _force_delete(session, targets, uid, reason, output_format)
+    accepted, missing, in_use = _request_deletion(session, targets, uid, dry_run=bool(dry_run))
+    deleting = accepted
+    while wait and deleting and not dry_run:
+        await_goal(session, deleting, Gone(), timeout_seconds)
+        blocked = [target for target, _ in in_use]  # a pool becomes deletable once its bundles are gone
+        deleting, newly_missing, in_use = _request_deletion(session, blocked, uid, dry_run=False)
+        accepted, missing = accepted + deleting, missing + newly_missing
     outcome = "would be deleted" if dry_run else "deleted" if wait else "is being deleted"
-    if form in ("json", "yaml"):
-        items = [{"kind": target.kind.name, "name": target.name, "outcome": outcome} for target in asked]
+    if output_format in ("json", "yaml"):
+        items = [{"kind": target.kind.name, "name": target.name, "outcome": outcome} for target in accepted]
         if not missing or ignore_not_found:
-            emit({"items": items}, form)
+            emit({"items": items}, output_format)
     else:
-        for target in asked:
-            out(str(target) if form == "name" else f"{target} {outcome}")
-    if refused:
-        raise refused[0][1]
+        for target in accepted:
+            out(str(target) if output_format == "name" else f"{target} {outcome}")
+    if in_use:
+        raise in_use[0][1]
     if missing and not ignore_not_found:
         raise missing[0]
     return 0
@@ -99,74 +103,84 @@ def delete(
 
 def _targets(session: Session, what: list[str], files: list[str], recursive: bool) -> list[Target]:
     if bool(what) == bool(files):
-        raise UsageProblem("nothing to delete: give KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
+        raise UsageProblem("nothing to delete: specify KIND NAME, KIND/NAME or -f FILE", hint="rmctl delete --help")
     if what:
         return named_targets(what, session.kind)
-    found = []
+    parsed = []
     for manifest in load(files, recursive=recursive):
         kind = session.kind(manifest.kind)
-        found.append(target_named(kind, manifest.name, manifest.project))
-    return found[::-1]
+        parsed.append(target_named(kind, manifest.name, manifest.project))
+    return parsed[::-1]
 
 
-def _selected(session: Session, what: list[str], selector: str) -> list[Target]:
+def _select_by_label(session: Session, what: list[str], selector: str) -> list[Target]:
     if not what:
         raise UsageProblem("-l requires a kind", hint="rmctl delete bundles -l KEY=VALUE")
     kinds = parse_targets(what, session.kind)
     if any(target.name for target in kinds):
         raise UsageProblem("a selector cannot be combined with a name")
-    return [target for asked in kinds for target in select_targets(session, asked.kind, selector)]
+    return [target for kind_target in kinds for target in select_targets(session, kind_target.kind, selector)]
 
 
 def _request_deletion(
     session: Session, targets: list[Target], uid: str, *, dry_run: bool
 ) -> tuple[list[Target], list[ServerRefused], list[tuple[Target, ServerRefused]]]:
-    """The targets that are being deleted, an error for each that does not exist, and those that are in use.
+    """Send the delete requests. Return (accepted targets, not-found errors, in-use targets with their errors).
 
-    Raises any other error.
+    Any other error is raised.
     """
     body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1"}
     if uid:
         body["preconditions"] = {"uid": uid}
     if dry_run:
         body["dryRun"] = ["All"]
-    asked, missing, refused = [], [], []
+    accepted, missing, in_use = [], [], []
     for target in targets:
         try:
             session.client.send("DELETE", paths.item(target, target.project or session.project), body)
         except ServerRefused as error:
             if error.code == CONFLICT:
-                refused.append((target, error))
+                in_use.append((target, error))
             elif error.code == NOT_FOUND:
                 missing.append(error)
             else:
                 raise
         else:
-            asked.append(target)
-    return asked, missing, refused
+            accepted.append(target)
+    return accepted, missing, in_use
 
 
-def _force_delete(session: Session, targets: Sequence[Target], uid: str, reason: str, form: str) -> int:
-    """Delete resources without their cleanup, and print what they leave behind. Raises the first error."""
-    answers = []
+def _force_delete(session: Session, targets: Sequence[Target], uid: str, reason: str, output_format: str) -> int:
+    """Delete resources without cleanup, and print what they leave behind. Stops at the first error."""
+    responses = []
     for target in targets:
         path = f"{paths.item(target, target.project or session.project)}/removal"
         body = {"reason": reason, **({"uid": uid} if uid else {})}
-        answer = session.client.send("POST", path, body)
-        answers.append(answer)
-        if not form:
+        response = session.client.send("POST", path, body)
+        responses.append(response)
+        if not output_format:
             out(f"{target} deleted without cleanup")
-            out_lines(f"  {line}" for line in lines([_cells(one) for one in answer.get("left") or ()]))
-        elif form == "name":
+            out_lines(
+                f"  {line}" for line in lines([_leftover_cells(leftover) for leftover in response.get("left") or ()])
+            )
+        elif output_format == "name":
             out(str(target))
-    if form in ("json", "yaml"):
-        emit({"items": answers}, form)
-    elif not form and any(answer.get("left") for answer in answers):
-        say("The items listed may still exist. Next: rmctl audit capacity")
+    if output_format in ("json", "yaml"):
+        emit({"items": responses}, output_format)
+    elif not output_format and any(response.get("left") for response in responses):
+        say("The listed items may still exist. Next: rmctl audit capacity")
     return 0
 
 
-def _cells(left: dict[str, Any]) -> tuple[str, ...]:
-    if "effect" in left:
-        return (str(left.get("of")), f"{left.get('kind')} {left.get('state')}", str(left.get("target") or "-"))
-    return (str(left.get("of")), f"instance {left.get('instance')}, pid {left.get('pid')}", str(left.get("node")))
+def _leftover_cells(leftover: dict[str, Any]) -> tuple[str, ...]:
+    if "effect" in leftover:
+        return (
+            str(leftover.get("of")),
+            f"{leftover.get('kind')} {leftover.get('state')}",
+            str(leftover.get("target") or "-"),
+        )
+    return (
+        str(leftover.get("of")),
+        f"instance {leftover.get('instance')}, pid {leftover.get('pid')}",
+        str(leftover.get("node")),
+    )

@@ -1,4 +1,4 @@
-"""`rmctl history`: the earlier specs of a resource, and how they fared."""
+"""`rmctl history`: lists a resource's previous specs and the outcome of each."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from rmctl.resources.records.messages import shortened
 
 HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
 PRIVATE = (".env", ".parameters", ".files")
-"""Parts of fields whose values are not shown in the table: they may be secret, or long."""
+"""Fields whose paths contain one of these have their values hidden, because they may be secret or long."""
 LONGEST_VALUE = 40
 Item = dict[str, Any]
 
@@ -28,34 +28,35 @@ def history(
     context: typer.Context,
     what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME or KIND/NAME")],
 ) -> int:
-    """List the last ten specs of a resource, newest first; with -o json or yaml, in full."""
+    """List a resource's last ten specs, newest first. Use -o json or -o yaml to print them in full."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "jsonpath")
+    output_format = session.output("json", "yaml", "jsonpath")
     target = single_target(what, session.kind)
-    answer = session.client.get(f"{paths.item(target, target.project or session.project)}/history")
-    if form:
-        emit(answer, form)
+    response = session.client.get(f"{paths.item(target, target.project or session.project)}/history")
+    if output_format:
+        emit(response, output_format)
         return 0
     world = World(session.now())
-    items = answer.get("items", [])
+    items = response.get("items", [])
     rows = [HEADER, *(_cells(item, world) for item in items)]
     if any(item.get("images") for item in items):
         digests = ("DIGEST", *map(_digests, items))
         rows = [(*row[:3], digest, *row[3:]) for row, digest in zip(rows, digests, strict=True)]
     out_lines(lines(rows))
-    left = world.since(answer.get("restorableUntil"))
-    if left is not None:
-        say(session.scope_commands(f"{target} is deleted; for {format_duration(-left)} more: rmctl undo {target}"))
+    since_expiry = world.since(response.get("restorableUntil"))
+    if since_expiry is not None:
+        advice = f"{target} is deleted; restorable for {format_duration(-since_expiry)}: rmctl undo {target}"
+        say(session.scope_commands(advice))
     return 0
 
 
 def _cells(item: Item, world: World) -> tuple[str, ...]:
-    number = item.get("generation")
+    generation = item.get("generation")
     return (
-        f"{number} (now)" if item.get("present") else str(number),
+        f"{generation} (current)" if item.get("present") else str(generation),
         world.age(item.get("time")),
         str(item.get("by") or "-"),
-        _changed(item),
+        _summarize_changes(item),
         _result(item),
     )
 
@@ -66,17 +67,17 @@ def _digests(item: Item) -> str:
     return ", ".join(f"{entry}={digest}" if len(short) > 1 else digest for entry, digest in short) or "-"
 
 
-def _changed(item: Item) -> str:
+def _summarize_changes(item: Item) -> str:
     if item.get("repeats"):
-        return f"generation {item['repeats']} again"
+        return f"reverted to generation {item['repeats']}"
     changes = item.get("changes") or ()
     if not changes:
         return "created" if item.get("generation") == 1 else "-"
     more = f" and {len(changes) - 1} more" if len(changes) > 1 else ""
-    return f"{_change(changes[0])}{more}"
+    return f"{_describe_change(changes[0])}{more}"
 
 
-def _change(change: Item) -> str:
+def _describe_change(change: Item) -> str:
     field, old, new = str(change.get("field")), change.get("old"), change.get("new")
     if field == "restartedAt":
         return "restarted"
@@ -89,9 +90,9 @@ def _change(change: Item) -> str:
 
 def _result(item: Item) -> str:
     written, ready = moment(item.get("time")), moment(item.get("readyTime"))
-    found = [shortened(str(item["problem"])).partition(". ")[0]] if item.get("problem") else []
-    if ready is not None and not (item.get("present") and found):
-        found = [f"ready after {format_duration(ready - written)}" if written is not None else "ready"]
+    parts = [shortened(str(item["problem"])).partition(". ")[0]] if item.get("problem") else []
+    if ready is not None and not (item.get("present") and parts):
+        parts = [f"ready after {format_duration(ready - written)}" if written is not None else "ready"]
     if item.get("undoneBy"):
-        found.append(f"undone by {item['undoneBy']}")
-    return "; ".join(found) or "-"
+        parts.append(f"undone by {item['undoneBy']}")
+    return "; ".join(parts) or "-"

@@ -1,4 +1,4 @@
-"""The verbs that change fields of a stored resource: edit, patch, label, annotate."""
+"""Commands that modify the fields of a stored resource: edit, patch, label and annotate."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from rmctl.cli.views.wire import Document, metadata
 from rmctl.resources.documents.json import json_value
 from rmctl.resources.documents.text import Lines, Malformed
 
-EDIT_HEADER = "# {target}. Save and close the file to apply it; an empty or unchanged file changes nothing."
+EDIT_HEADER = "# {target}. Save and close the file to apply it; an empty or unchanged file cancels the edit."
 COMMENT = "#"
 PATCH_TYPES = {
     "merge": MERGE,
     "strategic": "application/strategic-merge-patch+json",
     "json": "application/json-patch+json",
 }
-PATCH_TYPE_HELP = "type of the patch; a merge patch replaces lists, a strategic one merges jobs by jobName"
+PATCH_TYPE_HELP = "patch type; a merge patch replaces lists, and a strategic patch merges jobs by jobName"
 CONFLICT = 409
 Words = Annotated[
     list[str],
@@ -45,11 +45,11 @@ Words = Annotated[
 ]
 Overwrite = Annotated[bool, typer.Option("--overwrite", help="overwrite existing values")]
 Selector = Annotated[
-    str, typer.Option("-l", "--selector", metavar="SELECTOR", help="all resources of the kind with these labels")
+    str, typer.Option("-l", "--selector", metavar="SELECTOR", help="select resources of the kind by label")
 ]
-DryRun = Annotated[str, typer.Option("--dry-run", metavar="[=server]", help="check with the server; store nothing")]
+DryRun = Annotated[str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without storing")]
 Marks = Mapping[str, str | None]
-"""The labels or annotations to set; None removes one."""
+"""Labels or annotations to set. A value of None removes the key."""
 
 
 def edit(
@@ -61,12 +61,12 @@ def edit(
     session.output()
     target = one_of(what, session.kind)
     live = fetch(session, target)
-    words = _editor_command()
+    editor = _editor_command()
     descriptor, name = tempfile.mkstemp(prefix=f"rmctl-{target.kind.name}-", suffix=".yaml")
     os.close(descriptor)
     path = Path(name)
     try:
-        outcome = _edit_until_stored(session, target, live, path, words)
+        outcome = _edit_until_stored(session, target, live, path, editor)
     except CliError:
         if _without_comments(path.read_text(encoding="utf-8", errors="surrogateescape")) in (
             "",
@@ -74,33 +74,33 @@ def edit(
         ):
             path.unlink()
         else:
-            say(f"Your changes are kept in {path}")
+            say(f"Your changes have been saved to {path}")
         raise
     path.unlink()
     out(f"{target} {outcome}")
     return 0
 
 
-def _edit_until_stored(session: Session, target: Target, live: Document, path: Path, words: Sequence[str]) -> str:
-    """Open the editor until its text is stored, and return `edited` or `unchanged`.
+def _edit_until_stored(session: Session, target: Target, live: Document, path: Path, editor: Sequence[str]) -> str:
+    """Reopen the editor until the edit is stored, and return `edited` or `unchanged`.
 
-    Raises the last error if the text comes back unchanged; without a terminal, after the second attempt.
+    Raises the last error if the user saves the same text again or, without a terminal, after the second attempt.
     """
     before = editable(live)
     text = as_yaml(before)
     problems: list[str] = []
-    refusal: CliError | None = None
+    last_error: CliError | None = None
     while True:
-        path.write_text(_page(target, text, problems), encoding="utf-8")
-        _run_editor(words, path)
-        written = _without_comments(path.read_text(encoding="utf-8", errors="surrogateescape"))
-        if refusal is not None and written == text:
-            raise refusal
-        if not written.strip():
+        path.write_text(_editor_buffer(target, text, problems), encoding="utf-8")
+        _run_editor(editor, path)
+        edited = _without_comments(path.read_text(encoding="utf-8", errors="surrogateescape"))
+        if last_error is not None and edited == text:
+            raise last_error
+        if not edited.strip():
             return "unchanged"
-        text = written
+        text = edited
         try:
-            after = _parse_document(written)
+            after = _parse_document(edited)
             patch = merge_patch(before, after)
             if not patch:
                 return "unchanged"
@@ -108,26 +108,26 @@ def _edit_until_stored(session: Session, target: Target, live: Document, path: P
             patch.setdefault("metadata", {})["resourceVersion"] = metadata(live).get("resourceVersion")
             change(session, target, patch)
         except CliError as error:
-            if refusal is not None and not sys.stdin.isatty():
+            if last_error is not None and not sys.stdin.isatty():
                 raise
-            problems, refusal = [*error.lines(), *([f"hint: {error.hint}"] if error.hint else [])], error
+            problems, last_error = [*error.lines(), *([f"hint: {error.hint}"] if error.hint else [])], error
             if isinstance(error, ServerRefused) and error.code == CONFLICT:
                 live = fetch(session, target)
                 problems.append(
-                    "the resource was changed meanwhile; saving again applies your text to the current version"
+                    "the resource has been modified; save again to apply your changes to the latest version"
                 )
                 before = editable(live)
         else:
             return "edited"
 
 
-def _page(target: Target, text: str, problems: Sequence[str]) -> str:
+def _editor_buffer(target: Target, text: str, problems: Sequence[str]) -> str:
     lines = [EDIT_HEADER.format(target=target), *(f"{COMMENT} error: {safe(problem)}" for problem in problems), COMMENT]
     return "\n".join(lines) + "\n" + text
 
 
 def _without_comments(text: str) -> str:
-    """The text without the comments above the document."""
+    """Strip the leading comment lines."""
     lines = text.splitlines(keepends=True)
     while lines and lines[0].startswith(COMMENT):
         lines.pop(0)
@@ -137,13 +137,13 @@ def _without_comments(text: str) -> str:
 def _parse_document(text: str) -> Document:
     lines = Lines(text)
     try:
-        found = _parse(Source("edited.yaml", text))
+        document = _parse(Source("edited.yaml", text))
     except Malformed as error:
         line, column = lines.at(error.offset)
         raise UsageProblem(f"{line}:{column}: {error.text}") from None
-    if not isinstance(found, dict) or not isinstance(found.get("metadata"), dict):
+    if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
         raise UsageProblem("expected an object with metadata and spec")
-    return found
+    return document
 
 
 def _check_identity(before: Document, after: Document) -> None:
@@ -166,13 +166,13 @@ def _editor_command() -> list[str]:
     return ["vi"]
 
 
-def _run_editor(words: Sequence[str], path: Path) -> None:
+def _run_editor(editor: Sequence[str], path: Path) -> None:
     try:
-        code = subprocess.run([*words, str(path)], check=False).returncode
+        code = subprocess.run([*editor, str(path)], check=False).returncode
     except OSError as error:
-        raise BadEnvironment(f"editor {words[0]}: {error.strerror}", hint="set EDITOR to another editor") from None
+        raise BadEnvironment(f"editor {editor[0]}: {error.strerror}", hint="set EDITOR to another editor") from None
     if code:
-        raise BadEnvironment(f"editor {words[0]} exited with code {code}; nothing was stored")
+        raise BadEnvironment(f"editor {editor[0]} exited with code {code}; nothing was stored")
 
 
 def patch(
@@ -184,27 +184,29 @@ def patch(
     ] = "",
     type_: Annotated[str, typer.Option("--type", metavar="merge|strategic|json", help=PATCH_TYPE_HELP)] = "merge",
     dry_run: Annotated[
-        str, typer.Option("--dry-run", metavar="[=server]", help="check with the server; store nothing")
+        str, typer.Option("--dry-run", metavar="[=server]", help="validate on the server without storing")
     ] = "",
 ) -> int:
     """Change fields of a resource. In a merge patch, null removes a field."""
     session: Session = context.obj
-    form = session.output("json", "yaml", "name")
+    output_format = session.output("json", "yaml", "name")
     if type_ not in PATCH_TYPES:
         raise UsageProblem(f'--type "{type_}": must be one of {", ".join(PATCH_TYPES)}')
     body = _read_patch(text, file)
     if not isinstance(body, list if type_ == "json" else dict):
         raise UsageProblem(f"a {type_} patch must be {'a list of operations' if type_ == 'json' else 'an object'}")
-    found = named_targets(what, session.kind)
+    selected = named_targets(what, session.kind)
     query = {"fieldManager": MANAGER, **({"dryRun": "All"} if dry_run else {})}
-    written, same = [], []
-    for target in found:
+    updated, unchanged = [], []
+    for target in selected:
         path = paths.item(target, target.project or session.project)
-        written.append(session.client.send("PATCH", path, body, query=query, content_type=PATCH_TYPES[type_]))
+        updated.append(session.client.send("PATCH", path, body, query=query, content_type=PATCH_TYPES[type_]))
         if session.client.outcome == UNCHANGED:
-            same.append(target)
+            unchanged.append(target)
     done = "patched (server dry run)" if dry_run else "patched"
-    return print_changed(form, found, written, done, session.scope_commands("rmctl get {target}"), same=same)
+    return print_changed(
+        output_format, selected, updated, done, session.scope_commands("rmctl get {target}"), same=unchanged
+    )
 
 
 def _read_patch(text: str, file: str) -> Any:
@@ -220,7 +222,7 @@ def _read_patch(text: str, file: str) -> Any:
 
 
 def _parse(source: Source) -> Any:
-    """The value of the one document of a text, JSON or YAML. Raises Malformed."""
+    """Parse a single JSON or YAML document. Raises Malformed."""
     if source.is_json:
         return json_value(source.text)
     from rmctl.resources.documents.yaml import yaml_value
@@ -232,46 +234,48 @@ def label(
     context: typer.Context, words: Words, overwrite: Overwrite = False, selector: Selector = "", dry_run: DryRun = ""
 ) -> int:
     """Set or remove labels."""
-    return _change_marks(context.obj, "labels", words, overwrite=overwrite, selector=selector, dry_run=bool(dry_run))
+    return _update_metadata(context.obj, "labels", words, overwrite=overwrite, selector=selector, dry_run=bool(dry_run))
 
 
 def annotate(
     context: typer.Context, words: Words, overwrite: Overwrite = False, selector: Selector = "", dry_run: DryRun = ""
 ) -> int:
     """Set or remove annotations."""
-    return _change_marks(
+    return _update_metadata(
         context.obj, "annotations", words, overwrite=overwrite, selector=selector, dry_run=bool(dry_run)
     )
 
 
-def _change_marks(
+def _update_metadata(
     session: Session, field: str, words: list[str], *, overwrite: bool, selector: str, dry_run: bool
 ) -> int:
-    form = session.output("json", "yaml", "name")
-    about, marks = _split_words(words)
-    if not marks:
-        raise UsageProblem(f"no {field} given: KEY=VALUE sets one, KEY- removes one")
-    found, documents = _find_resources(session, about, selector)
-    written, same = [], []
-    for target, document in zip(found, documents, strict=True):
+    output_format = session.output("json", "yaml", "name")
+    resource_args, changes = _split_arguments(words)
+    if not changes:
+        raise UsageProblem(f"no {field} specified: use KEY=VALUE to set one, or KEY- to remove one")
+    selected, documents = _find_resources(session, resource_args, selector)
+    updated, unchanged = [], []
+    for target, document in zip(selected, documents, strict=True):
         current = metadata(document).get(field) or {}
-        _check_overwrites(target, field, current, marks, overwrite=overwrite)
-        body: dict[str, Any] = {"metadata": {field: dict(marks)}}
+        _check_overwrites(target, field, current, changes, overwrite=overwrite)
+        body: dict[str, Any] = {"metadata": {field: dict(changes)}}
         if not overwrite:
             body["metadata"]["resourceVersion"] = metadata(document).get("resourceVersion")
-        written.append(change(session, target, body, dry_run=dry_run))
+        updated.append(change(session, target, body, dry_run=dry_run))
         if session.client.outcome == UNCHANGED:
-            same.append(target)
+            unchanged.append(target)
     done = {"labels": "labelled", "annotations": "annotated"}[field]
-    return print_changed(form, found, written, f"{done} (server dry run)" if dry_run else done, same=same)
+    return print_changed(
+        output_format, selected, updated, f"{done} (server dry run)" if dry_run else done, same=unchanged
+    )
 
 
-def _split_words(words: list[str]) -> tuple[list[str], Marks]:
-    """The words that name resources, which contain no `=` and end with no hyphen, and the marks."""
-    about = [word for word in words if "=" not in word and not word.endswith("-")]
+def _split_arguments(words: list[str]) -> tuple[list[str], Marks]:
+    """Split arguments into resource names and changes. A change contains `=` or ends with a hyphen."""
+    resource_args = [word for word in words if "=" not in word and not word.endswith("-")]
     values: dict[str, str | None] = {}
     for word in words:
-        if word in about:
+        if word in resource_args:
             continue
         key, equals, value = word.partition("=")
         if not equals:
@@ -279,33 +283,35 @@ def _split_words(words: list[str]) -> tuple[list[str], Marks]:
         if not key:
             raise UsageProblem(f'"{word}": expected KEY=VALUE or KEY-')
         if key in values:
-            raise UsageProblem(f'"{key}" is given twice')
+            raise UsageProblem(f'"{key}" is specified more than once')
         values[key] = value if equals else None
-    return about, values
+    return resource_args, values
 
 
-def _find_resources(session: Session, about: list[str], selector: str) -> tuple[list[Target], list[Document]]:
-    wanted = targets(about, session.kind)
-    if all(target.name for target in wanted):
+def _find_resources(session: Session, resource_args: list[str], selector: str) -> tuple[list[Target], list[Document]]:
+    requested = targets(resource_args, session.kind)
+    if all(target.name for target in requested):
         if selector:
             raise UsageProblem("a selector and a name cannot be combined")
-        return wanted, [fetch(session, target) for target in wanted]
+        return requested, [fetch(session, target) for target in requested]
     if not selector:
-        raise UsageProblem(f"{wanted[0].kind.name}: a name or a selector (-l) is required")
-    found = [
+        raise UsageProblem(f"{requested[0].kind.name}: a name or a selector (-l) is required")
+    matches = [
         (Target(target.kind, str(metadata(item)["name"])), item)
-        for target in wanted
+        for target in requested
         for item in fetch_all(session, target.kind, {"labelSelector": selector}).items
     ]
-    if not found:
-        raise UsageProblem(f'no {wanted[0].kind.plural} match "{selector}"')
-    return [target for target, _ in found], [item for _, item in found]
+    if not matches:
+        raise UsageProblem(f'no {requested[0].kind.plural} match "{selector}"')
+    return [target for target, _ in matches], [item for _, item in matches]
 
 
-def _check_overwrites(target: Target, field: str, current: Mapping[str, str], marks: Marks, *, overwrite: bool) -> None:
-    """Raises ServerRefused if a mark has another value already."""
-    for key, value in marks.items():
-        other = value is not None and key in current and current[key] != value
-        if other and not overwrite:
+def _check_overwrites(
+    target: Target, field: str, current: Mapping[str, str], changes: Marks, *, overwrite: bool
+) -> None:
+    """Unless `overwrite` is set, raise ServerRefused if a key already has a different value."""
+    for key, value in changes.items():
+        differs = value is not None and key in current and current[key] != value
+        if differs and not overwrite:
             text = f'{target}: {field[:-1]} {key} is already "{current[key]}"'
-            raise ServerRefused(CONFLICT, "Conflict", text, hint="--overwrite replaces it")
+            raise ServerRefused(CONFLICT, "Conflict", text, hint="use --overwrite to replace it")

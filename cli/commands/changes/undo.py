@@ -1,4 +1,4 @@
-"""`rmctl undo`: sets resources back to earlier specs, and restores deleted ones."""
+"""`rmctl undo`: reverts resources to previous specs and restores deleted resources."""
 
 from __future__ import annotations
 
@@ -23,49 +23,49 @@ def undo(
     what: Annotated[list[str], typer.Argument(metavar="KIND NAME...", help="resources, as KIND NAME or KIND/NAME")],
     to: Annotated[
         int | None,
-        typer.Option("--to", metavar="GENERATION", min=1, help="generation to go back to, from `rmctl history`"),
+        typer.Option("--to", metavar="GENERATION", min=1, help="generation to revert to, as listed by `rmctl history`"),
     ] = None,
     dry_run: Annotated[
         str, typer.Option("--dry-run", metavar="server", help="show what would change, like `rmctl plan`")
     ] = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="wait until every resource is ready")] = False,
-    timeout: Annotated[str, typer.Option(metavar="DURATION", help="time limit of --wait")] = DEFAULT_TIMEOUT,
+    timeout: Annotated[str, typer.Option(metavar="DURATION", help="timeout for --wait")] = DEFAULT_TIMEOUT,
 ) -> int:
-    """Go back to the last spec that became ready, or restore resources that were deleted within a day.
+    """Revert to the last spec that became ready, or restore resources deleted within the last day.
 
-    All resources are set back, or none. Exits 3 if there is no such spec, 6 if a job cannot be placed in a dry run, 7
-    on timeout and 8 as soon as a resource is stalled.
+    Either all resources are reverted or none is. Exits 3 if there is no such spec, 6 if a dry run finds an
+    unschedulable job, 7 on timeout, and 8 as soon as a resource is stalled.
     """
     session: Session = context.obj
-    limit = seconds(timeout, "--timeout")
-    form = session.output("json", "yaml", "name")
+    timeout_seconds = seconds(timeout, "--timeout")
+    output_format = session.output("json", "yaml", "name")
     if dry_run not in ("", "server"):
         raise UsageProblem(f'--dry-run "{dry_run}": must be server')
     targets = named_targets(what, session.kind)
     if to is not None and len(targets) != 1:
-        raise UsageProblem("--to allows only one resource")
-    answer = request_undo(session, [_wish(session, target, to) for target in targets], dry_run=bool(dry_run))
-    items = answer.get("items", [])
-    if form in ("json", "yaml"):
-        emit({key: answer[key] for key in answer if key != "apiVersion"}, form)
-    elif form:
+        raise UsageProblem("--to requires exactly one resource")
+    response = request_undo(session, [_request_entry(session, target, to) for target in targets], dry_run=bool(dry_run))
+    items = response.get("items", [])
+    if output_format in ("json", "yaml"):
+        emit({key: response[key] for key in response if key != "apiVersion"}, output_format)
+    elif output_format:
         out_lines(map(str, targets))
     elif dry_run:
         print_plan(items)
-        out_lines(purchase_lines(answer))
+        out_lines(purchase_lines(response))
     else:
         out_lines(undone_lines(items))
     if dry_run:
         return 0 if all(map(fits, items)) else NO_PLACE
     if wait:
-        await_ready(session, targets, limit)
-    elif not form:
+        await_ready(session, targets, timeout_seconds)
+    elif not output_format:
         say(session.scope_commands(f"Next: rmctl get {targets[0]} -w"))
     return 0
 
 
-def _wish(session: Session, target: Target, to: int | None) -> dict[str, Any]:
-    wish: dict[str, Any] = {"kind": target.kind.name, "name": target.name}
+def _request_entry(session: Session, target: Target, to: int | None) -> dict[str, Any]:
+    entry: dict[str, Any] = {"kind": target.kind.name, "name": target.name}
     if target.kind.namespaced:
-        wish["project"] = target.project or session.project
-    return wish if to is None else {**wish, "to": to}
+        entry["project"] = target.project or session.project
+    return entry if to is None else {**entry, "to": to}
