@@ -1,4 +1,4 @@
-"""The checks of `rmctl doctor`, with the limits for a warning and for a failure."""
+"""The `rmctl doctor` checks, and their warning and failure thresholds."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
 OLDEST_PYTHON = (3, 11)
 MISMATCHES = {
-    "StaleDatabase": "a restore has replaced this database, and these agents have followed it",
+    "StaleDatabase": "this database was superseded by a restore, and these agents have switched to the restored one",
     "ForeignDatabase": "these agents belong to another database",
 }
 
 
 class Finding(NamedTuple):
-    """The result of a check, with the field names of the JSON output. `state` is ok, warn or FAIL."""
+    """The result of a check. The field names appear in the JSON output. `state` is ok, warn or FAIL."""
 
     state: str
     what: str
@@ -43,15 +43,15 @@ class Finding(NamedTuple):
 
 
 def database(facts: dict[str, Any]) -> Iterator[Finding]:
-    """Checks of the facts that a server reports about its store."""
+    """Check the facts that the server reports about its store."""
     if "postgresql" in facts:
         yield from _postgres(facts)
         return
     limit, size = int(facts.get("logLimitBytes") or 64 * MIB), int(facts.get("logBytes") or 0)
     state = "ok" if size <= limit else "warn"
-    yield Finding(state, "log", f"{size_of(size)} of at most {size_of(limit)}")
+    yield Finding(state, "log", f"{size_of(size)} (limit {size_of(limit)})")
     behind = int(facts.get("logFrames") or 0) - int(facts.get("logFramesDone") or 0)
-    pinned = f"a long read keeps {behind} pages in the log" if behind else "no long reads"
+    pinned = f"a long-running read is pinning {behind} pages in the log" if behind else "no long-running reads"
     yield Finding("warn" if behind > PINNED_FRAMES else "ok", "readers", pinned)
     yield from _corrupt_rows(facts)
     yield _backup(facts)
@@ -78,10 +78,10 @@ def _postgres(facts: dict[str, Any]) -> Iterator[Finding]:
 
 
 def _corrupt_rows(facts: dict[str, Any]) -> Iterator[Finding]:
-    if rotten := list(facts.get("rotten") or ()):
+    if corrupt := list(facts.get("rotten") or ()):
         from rmctl.store import diagnosis
 
-        yield Finding("FAIL", "resources", diagnosis.describe_corrupt_rows(rotten))
+        yield Finding("FAIL", "resources", diagnosis.describe_corrupt_rows(corrupt))
 
 
 def _backup(facts: dict[str, Any]) -> Finding:
@@ -102,28 +102,30 @@ def _disk(free: int, size: int) -> Finding:
 
 
 def _pending_work(facts: dict[str, Any]) -> Iterator[Finding]:
-    late = float(facts.get("oldestDueSeconds") or 0)
-    message = f"{facts.get('queueDepth')} queued, the oldest overdue by {format_duration(late)}"
-    yield Finding("warn" if late > LATE_SECONDS else "ok", "queue", message)
-    unsure = int(facts.get("effectsIndeterminate") or 0)
-    if unsure:
-        yield Finding("warn", "effects", f"{unsure} with an unknown outcome; see `rmctl effects`")
+    delay = float(facts.get("oldestDueSeconds") or 0)
+    message = f"{facts.get('queueDepth')} queued, the oldest overdue by {format_duration(delay)}"
+    yield Finding("warn" if delay > LATE_SECONDS else "ok", "queue", message)
+    indeterminate = int(facts.get("effectsIndeterminate") or 0)
+    if indeterminate:
+        yield Finding("warn", "effects", f"{indeterminate} with an unknown outcome; see `rmctl effects`")
     if stuck := list(facts.get("runsStuck") or ()):
         yield Finding("FAIL", "child runs", f"{len(stuck)} in progress without a worker: {stuck[0]}")
     hold = facts.get("held")
     if isinstance(hold, dict):
-        why = f": {hold['reason']}" if hold.get("reason") else ""
+        reason = f": {hold['reason']}" if hold.get("reason") else ""
         yield Finding(
-            "warn", "paused", f"no effects have been started since {hold.get('since')}{why}; see `rmctl resume server`"
+            "warn",
+            "paused",
+            f"no effects have been started since {hold.get('since')}{reason}; see `rmctl resume server`",
         )
     missing = list(facts.get("secretsMissing") or ())
     if missing:
-        cure = "put the folder `secrets` back and restart the server, or use `rmctl secret set`"
-        yield Finding("FAIL", "secrets", f"without a value: {', '.join(missing[:5])}; {cure}")
+        remedy = "restore the `secrets` directory and restart the server, or use `rmctl secret set`"
+        yield Finding("FAIL", "secrets", f"missing values: {', '.join(missing[:5])}; {remedy}")
 
 
 def agents(facts: dict[str, Any]) -> Iterator[Finding]:
-    """Names the nodes whose agent is older than the server. Older servers do not report their agents."""
+    """Report the nodes whose agent is older than the server. Older servers do not report agent versions."""
     versions: dict[str, str] = facts.get("agents") or {}
     if not versions:
         return
@@ -140,16 +142,16 @@ def agents(facts: dict[str, Any]) -> Iterator[Finding]:
 
 
 def connections(facts: dict[str, Any]) -> Iterator[Finding]:
-    """Names the nodes that are not connected, and fails if the server's database is the reason."""
+    """Report disconnected nodes. The check fails if a database mismatch is the cause."""
     disconnected: dict[str, str | None] = facts.get("disconnected") or {}
     for mismatch, problem in MISMATCHES.items():
-        if refused := [node for node, reason in disconnected.items() if reason == mismatch]:
-            names = abridged(refused, MAX_NAMED_AGENTS)
-            yield Finding("FAIL", "nodes", f"{problem}: {names}; see `rmctl why node/{refused[0]}`")
+        if rejected := [node for node, reason in disconnected.items() if reason == mismatch]:
+            names = abridged(rejected, MAX_NAMED_AGENTS)
+            yield Finding("FAIL", "nodes", f"{problem}: {names}; see `rmctl why node/{rejected[0]}`")
     if others := [node for node, reason in disconnected.items() if reason not in MISMATCHES]:
         count = f"{len(others)} of {len(facts['agents'])}"
         names = abridged(others, MAX_NAMED_AGENTS)
-        yield Finding("warn", "nodes", f"{count} not connected: {names}; check the logs of their agents")
+        yield Finding("warn", "nodes", f"{count} not connected: {names}; check their agent logs")
 
 
 def server_clock(facts: dict[str, Any], now: float) -> Finding:
@@ -157,23 +159,21 @@ def server_clock(facts: dict[str, Any], now: float) -> Finding:
     if at is None:
         return Finding("warn", "clock", "the server did not report its time")
     skew = abs(now - at)
-    return Finding(
-        "warn" if skew > SKEW_SECONDS else "ok", "clock", f"{format_duration(skew)} difference to this machine"
-    )
+    return Finding("warn" if skew > SKEW_SECONDS else "ok", "clock", f"{format_duration(skew)} skew from this machine")
 
 
-def stopped_server(session: Session, data: Path | None, away: str) -> list[Finding]:
-    """Checks of a data folder whose server does not answer, or is meant to be stopped."""
+def stopped_server(session: Session, data: Path | None, unreachable: str) -> list[Finding]:
+    """Check a data directory whose server is unreachable or intentionally stopped."""
     folder = (data or data_folder()).absolute()
-    found = [Finding("FAIL", "server", away)] if away else []
+    findings = [Finding("FAIL", "server", unreachable)] if unreachable else []
     if data is None and session.address.scheme != "unix":
-        return found
+        return findings
     if not (folder / "state.db").exists():
-        return [*found, Finding("warn", "database", f"{folder} contains no database")]
+        return [*findings, Finding("warn", "database", f"{folder} contains no database")]
     from rmctl.store import diagnosis
 
     state, message = diagnosis.check(folder)
-    return [*found, Finding(state, "database", message)]
+    return [*findings, Finding(state, "database", message)]
 
 
 def machine(session: Session, facts: dict[str, Any] | None, data: Path | None) -> list[Finding]:
@@ -187,7 +187,7 @@ def _python() -> Finding:
 
 
 def _import_paths() -> Iterator[Finding]:
-    """Another package called rmctl may be imported instead of this one."""
+    """Warn if another package named rmctl could be imported instead of this one."""
     home = Path(__file__).absolute().parents[2].resolve()
     others = [
         f"{entry}/rmctl"
@@ -198,7 +198,7 @@ def _import_paths() -> Iterator[Finding]:
         yield Finding(
             "warn",
             "imports",
-            f"{', '.join(others[:3])}: another package of this name; install rmctl in its own environment",
+            f"{', '.join(others[:3])}: another package with the same name; install rmctl in its own environment",
         )
     else:
         yield Finding("ok", "imports", str(home))
@@ -214,26 +214,26 @@ def _permissions(folder: Path) -> Iterator[Finding]:
     ):
         path = folder / name if name else folder
         try:
-            found = path.stat()
+            info = path.stat()
         except OSError:
             continue
-        mode = stat.S_IMODE(found.st_mode)
-        loose = mode & ~allowed
-        what, mend = name or "folder", f"run chmod {allowed:o} {quote(str(path))}"
-        if loose and name:
-            yield Finding("FAIL", what, f"mode {mode:04o}: other users have access; {mend}")
-        elif loose & 0o022:
-            yield Finding("FAIL", what, f"mode {mode:04o}: other users can write to it; {mend}")
+        mode = stat.S_IMODE(info.st_mode)
+        excess_bits = mode & ~allowed
+        label, remedy = name or "folder", f"run chmod {allowed:o} {quote(str(path))}"
+        if excess_bits and name:
+            yield Finding("FAIL", label, f"mode {mode:04o}: other users have access; {remedy}")
+        elif excess_bits & 0o022:
+            yield Finding("FAIL", label, f"mode {mode:04o}: other users can write to it; {remedy}")
         else:
-            yield Finding("ok", what, f"mode {mode:04o}, owner {_owner(found.st_uid)}")
+            yield Finding("ok", label, f"mode {mode:04o}, owner {_owner(info.st_uid)}")
 
 
 def _contexts(session: Session) -> Iterator[Finding]:
     path = contexts_file()
     if path.exists():
-        loose = stat.S_IMODE(path.stat().st_mode) & 0o077
-        message = f"{path}: other users can read it; run chmod 600 {quote(str(path))}" if loose else str(path)
-        yield Finding("warn" if loose else "ok", "contexts", message)
+        excess_bits = stat.S_IMODE(path.stat().st_mode) & 0o077
+        message = f"{path}: other users can read it; run chmod 600 {quote(str(path))}" if excess_bits else str(path)
+        yield Finding("warn" if excess_bits else "ok", "contexts", message)
     yield Finding("ok", "address", str(session.address))
 
 

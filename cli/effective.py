@@ -1,4 +1,4 @@
-"""`describe --effective`: a spec with its defaults, and the source of each value: the spec, a template or a bundle."""
+"""`describe --effective`: shows a spec with its defaults applied, and where each value comes from."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ DEFAULT = "default"
 NOT_FOUND = 404
 RESTART_LIMIT = "maxRestartsPerHour"
 Row = tuple[str, Any, str]
-"""The path of a value, the value, and its source. The source is empty for a value of the spec itself."""
+"""A value's path, the value, and its source. The source is empty if the spec itself sets the value."""
 
 
 class Specs(NamedTuple):
-    """A spec with only the fields that were applied, and with all defaults."""
+    """Two views of a spec: only the fields that were set explicitly, and all fields with defaults applied."""
 
     given: Document
     whole: Document
 
 
 def effective_lines(session: Session, document: Document) -> list[str]:
-    """Path, value and source, one line per value."""
+    """Return one line per value, with its path and source."""
     kind = str(document.get("kind"))
     if kind not in BY_NAME:
         return []
@@ -47,14 +47,14 @@ def effective_lines(session: Session, document: Document) -> list[str]:
 
 def _specs(kind: str, document: Document) -> Specs:
     parsed = BY_NAME[kind].spec.model_validate(document)
-    given = parsed.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
-    return Specs(given, parsed.model_dump(mode="json", by_alias=True))
+    explicit = parsed.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
+    return Specs(explicit, parsed.model_dump(mode="json", by_alias=True))
 
 
-def _own_rows(specs: Specs, *left_out: str) -> list[Row]:
-    given = dict(leaves(specs.given, "spec"))
-    whole = leaves(without(specs.whole, *left_out), "spec")
-    return [(path, value, "" if path in given else DEFAULT) for path, value in whole]
+def _own_rows(specs: Specs, *excluded: str) -> list[Row]:
+    explicit = dict(leaves(specs.given, "spec"))
+    defaulted = leaves(without(specs.whole, *excluded), "spec")
+    return [(path, value, "" if path in explicit else DEFAULT) for path, value in defaulted]
 
 
 def _bundle_rows(session: Session, bundle: Document, specs: Specs) -> list[Row]:
@@ -63,9 +63,9 @@ def _bundle_rows(session: Session, bundle: Document, specs: Specs) -> list[Row]:
         root, name = f"spec.jobs[{index}]", entry.get("template") or entry["jobName"]
         template = _find_spec(session, TEMPLATE.name, name, namespace(bundle))
         source = _entry_source(root, entry, _inherited(root, entry, template), name)
-        whole = _whole_entry(entry, template)
-        entry_rows = [(path, value, source(path)) for path, value in leaves(whole, root)]
-        rows += _with_restart_limit(_with_template(entry_rows, root, name, template), root, whole, pool)
+        merged = _merged_entry(entry, template)
+        entry_rows = [(path, value, source(path)) for path, value in leaves(merged, root)]
+        rows += _with_restart_limit(_with_template(entry_rows, root, name, template), root, merged, pool)
     return rows
 
 
@@ -74,35 +74,39 @@ def _service_rows(session: Session, service: Document, specs: Specs) -> list[Row
     name = entry.get("template") or entry["jobName"]
     template = _find_spec(session, TEMPLATE.name, name, PROJECT)
     source = _entry_source(root, specs.given["job"], _inherited(root, entry, template), name)
-    shown = {*specs.whole["job"], *template}
-    job = {field: value for field, value in _whole_entry(entry, template).items() if field in shown}
+    visible_fields = {*specs.whole["job"], *template}
+    job = {field: value for field, value in _merged_entry(entry, template).items() if field in visible_fields}
     rows = [(path, value, source(path)) for path, value in leaves(job, root)]
     return _own_rows(specs, "job") + _with_template(rows, root, name, template)
 
 
 def _job_rows(session: Session, job: Document, specs: Specs) -> list[Row]:
-    """A job's spec is already merged, so its owner and its template are read to find the sources."""
+    """A job's spec is already merged, so read its owner and its template to determine each value's source."""
     parsed = JobSpec.model_validate(specs.given)
     kind, name = "node-service" if parsed.node_service else BUNDLE.name, parsed.template or parsed.job_name
     owner = _find_spec(session, kind, parsed.bundle, namespace(job))
     template = _find_spec(session, TEMPLATE.name, name, namespace(job))
-    entry: Document = next((one for one in owner.get("jobs", ()) if one["jobName"] == parsed.entry), {})
-    asked = owner.get("job", entry).get("requirements", {})
+    entry: Document = next(
+        (candidate for candidate in owner.get("jobs", ()) if candidate["jobName"] == parsed.entry), {}
+    )
+    requested = owner.get("job", entry).get("requirements", {})
     entry = service_entry(parsed.bundle, owner["job"]) if "job" in owner else entry
     inherited = _inherited("spec", entry, template)
-    stated = dict(leaves(specs.given, "spec"))
+    explicit = dict(leaves(specs.given, "spec"))
     if owner:
-        omitted = {f"spec.requirements.{field}" for field in DEFAULT_REQUIREMENTS if field not in asked} - {*inherited}
+        omitted = {f"spec.requirements.{field}" for field in DEFAULT_REQUIREMENTS if field not in requested} - {
+            *inherited
+        }
         if "pool" not in owner and pool_of(kind, owner) == parsed.pool:
             omitted.add("spec.pool")
-        stated = without(stated, *omitted)
+        explicit = without(explicit, *omitted)
 
     def source(path: str) -> str:
-        if path not in stated:
+        if path not in explicit:
             return DEFAULT
         file = next((file for file in parsed.files if path.startswith(f"spec.files.{file}.")), None)
-        of_template = path in inherited if file is None else parsed.files[file].template is not None
-        return f"template/{name}" if of_template else f"{kind}/{parsed.bundle}"
+        from_template = path in inherited if file is None else parsed.files[file].template is not None
+        return f"template/{name}" if from_template else f"{kind}/{parsed.bundle}"
 
     rows = [(path, value, source(path)) for path, value in leaves(specs.whole, "spec")]
     if parsed.node_service:  # restarted without a limit
@@ -114,12 +118,12 @@ ROWS = {"bundle": _bundle_rows, "node-service": _service_rows, "job": _job_rows}
 
 
 def _with_template(rows: list[Row], root: str, name: str, template: Document) -> list[Row]:
-    """An entry that names no template uses the one with its own name, if that exists."""
-    return _filled(rows, (f"{root}.template", name, DEFAULT)) if template else rows
+    """Fill in the implicit template: an entry that names none uses the template with its own name, if any."""
+    return _fill_unset(rows, (f"{root}.template", name, DEFAULT)) if template else rows
 
 
 def _with_restart_limit(rows: list[Row], root: str, job: Document, pool: Document) -> list[Row]:
-    """A job without its own limit gets that of its pool, unless it is never restarted."""
+    """Fill in the pool's restart limit for a job that has none of its own, unless the job is never restarted."""
     on_failure = job["requirements"]["onRuntimeFailure"]
     if on_failure == "drop":
         return rows
@@ -127,47 +131,52 @@ def _with_restart_limit(rows: list[Row], root: str, job: Document, pool: Documen
     limit = next((part[RESTART_LIMIT] for part in (policy, spec(pool)) if part.get(RESTART_LIMIT) is not None), None)
     path = f"{root}.requirements.{RESTART_LIMIT}"
     if limit is None:
-        return _filled(rows, (path, PoolSpec.model_fields["max_restarts_per_hour"].default, DEFAULT))
-    return _filled(rows, (path, limit, title(pool)))
+        return _fill_unset(rows, (path, PoolSpec.model_fields["max_restarts_per_hour"].default, DEFAULT))
+    return _fill_unset(rows, (path, limit, title(pool)))
 
 
-def _filled(rows: list[Row], filled: Row) -> list[Row]:
-    """Replaces the row with the same path, if it has no value."""
-    return [filled if row[:2] == (filled[0], None) else row for row in rows]
+def _fill_unset(rows: list[Row], replacement: Row) -> list[Row]:
+    """Replace the row that has the same path, if its value is unset."""
+    return [replacement if row[:2] == (replacement[0], None) else row for row in rows]
 
 
-def _whole_entry(entry: Document, template: Document) -> Document:
-    """An entry with the values of its template, and all defaults that its jobs get."""
+def _merged_entry(entry: Document, template: Document) -> Document:
+    """Merge an entry with its template and with all the defaults that its jobs receive."""
     merged = over_template(entry, without(template, "images"))
-    whole = JobEntry.model_validate(merged).model_dump(mode="json", by_alias=True)
-    defaults = PartialRequirements.defaults() | ({"essential": False} if whole["count"] > 1 else {})
-    return {**whole, "requirements": {**whole["requirements"], **defaults, **without_nulls(whole["requirements"])}}
+    defaulted = JobEntry.model_validate(merged).model_dump(mode="json", by_alias=True)
+    defaults = PartialRequirements.defaults() | ({"essential": False} if defaulted["count"] > 1 else {})
+    return {
+        **defaulted,
+        "requirements": {**defaulted["requirements"], **defaults, **without_nulls(defaulted["requirements"])},
+    }
 
 
 def _inherited(root: str, entry: Document, template: Document) -> set[str]:
-    """The paths of the values that an entry takes from its template."""
+    """Return the paths of the values that an entry inherits from its template."""
     own = {path for path, _ in leaves(entry, root)}
     return {path for path, _ in leaves(over_template(entry, template), root)} - own
 
 
-def _entry_source(root: str, given: Document, inherited: set[str], template: str) -> Callable[[str], str]:
-    own = dict(leaves(given, root))
+def _entry_source(root: str, explicit: Document, inherited: set[str], template: str) -> Callable[[str], str]:
+    own = dict(leaves(explicit, root))
     return lambda path: "" if path in own else f"template/{template}" if path in inherited else DEFAULT
 
 
 def _find_spec(session: Session, kind: str, name: str, project: str) -> Document:
-    """The applied fields of a resource's spec; empty if it does not exist."""
-    found = _find(session, Target(session.kind(kind), name), project)
-    return _specs(kind, spec(found)).given if found and metadata(found).get("deletionTimestamp") is None else {}
+    """Return the explicitly set fields of a resource's spec, or an empty dict if it does not exist."""
+    document = _find(session, Target(session.kind(kind), name), project)
+    return (
+        _specs(kind, spec(document)).given if document and metadata(document).get("deletionTimestamp") is None else {}
+    )
 
 
 def _find_pool(session: Session, name: str) -> Document:
-    """Not validated, since a limited token gets only part of its spec."""
+    """Fetch a pool without validating it, since a project-scoped token sees only part of its spec."""
     return _find(session, Target(POOL, name), "")
 
 
 def _find(session: Session, target: Target, project: str) -> Document:
-    """Empty if the resource does not exist."""
+    """Fetch a resource, or return an empty dict if it does not exist."""
     try:
         return session.client.get(paths.item(target, project or session.project))
     except ServerRefused as error:
@@ -177,11 +186,11 @@ def _find(session: Session, target: Target, project: str) -> Document:
 
 
 def leaves(value: Any, path: str) -> list[tuple[str, Any]]:
-    """The values that are not objects, by paths such as `spec.jobs[0].command`. Lists of objects are walked too."""
+    """Flatten a value into (path, leaf) pairs with paths like `spec.jobs[0].command`, entering lists of objects."""
     if isinstance(value, dict) and value:
-        return [leaf for key, below in value.items() for leaf in leaves(below, f"{path}.{key}")]
+        return [leaf for key, child in value.items() for leaf in leaves(child, f"{path}.{key}")]
     if isinstance(value, list) and value and isinstance(value[0], dict):
-        return [leaf for index, below in enumerate(value) for leaf in leaves(below, f"{path}[{index}]")]
+        return [leaf for index, child in enumerate(value) for leaf in leaves(child, f"{path}[{index}]")]
     return [(path, value)]
 
 

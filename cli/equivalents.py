@@ -1,16 +1,16 @@
-"""Words of kubectl, docker, systemctl and Nomad that rmctl does not have, and the commands that do the same."""
+"""Hints that map kubectl, docker, systemctl and Nomad terms to the equivalent rmctl commands."""
 
 from __future__ import annotations
 
-RESOURCES = "`rmctl get resources` shows everything and its state, `rmctl server status` the server"
-JOBS = "`rmctl get jobs` lists what runs"
-SERVICES = "`rmctl get node-services` lists jobs with a copy on every node"
-BUNDLES = "`rmctl get bundles` lists the bundles, which describe the jobs"
-NODES = "`rmctl get nodes` lists the machines"
+RESOURCES = "use `rmctl get resources` for the state of all resources, or `rmctl server status` for the server"
+JOBS = "use `rmctl get jobs` to list jobs"
+SERVICES = "use `rmctl get node-services` to list jobs that run on every node"
+BUNDLES = "use `rmctl get bundles` to list bundles, which define jobs"
+NODES = "use `rmctl get nodes` to list machines"
 PROJECTS = "`rmctl get resources -A` lists the resources of all projects"
-APPLY = "`rmctl apply -f FILE` creates and changes resources, `rmctl init bundle NAME` prints a file to start from"
+APPLY = "`rmctl apply -f FILE` creates and updates resources; `rmctl init bundle NAME` prints a starter manifest"
 MIGRATE = "`rmctl migrate JOB` moves a job to another node"
-EXEC = "`rmctl exec JOB -- COMMAND` runs a command in the folder of a job, without a terminal"
+EXEC = "`rmctl exec JOB -- COMMAND` runs a command in a job's directory, without a terminal"
 VERSION = "`rmctl version` and `rmctl server status` describe the server"
 
 VERBS: dict[str, str] = {
@@ -20,19 +20,19 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(("create", "replace", "set", "expose", "deploy", "add", "up"), APPLY),
     **dict.fromkeys(("rm", "remove", "destroy", "down", "purge"), "`rmctl delete KIND/NAME` deletes a resource"),
     "kill": "`rmctl stop JOB --now` stops a job and its process",
-    "rollout": "`rmctl restart bundle/NAME` starts a roll-out, `rmctl wait bundle/NAME` waits for it, `rmctl undo"
-    " bundle/NAME` goes back",
-    **dict.fromkeys(("rollback", "revert"), "`rmctl undo KIND/NAME` goes back to an earlier spec"),
-    "scale": "`count` in a job of a bundle sets its number of replicas: `rmctl edit bundle/NAME`",
-    "autoscale": "jobs have a fixed number of replicas, their `count`; the elastic tiers of a pool scale its nodes",
-    "taint": "`rmctl edit node/NAME` sets `taints`",
+    "rollout": "`rmctl restart bundle/NAME` starts a rollout, `rmctl wait bundle/NAME` waits for it, `rmctl undo"
+    " bundle/NAME` reverts it",
+    **dict.fromkeys(("rollback", "revert"), "`rmctl undo KIND/NAME` reverts to a previous spec"),
+    "scale": "to change a job's number of replicas, set its `count` with `rmctl edit bundle/NAME`",
+    "autoscale": "a job has a fixed number of replicas (`count`); a pool's elastic tiers scale its nodes",
+    "taint": "set `taints` with `rmctl edit node/NAME`",
     **dict.fromkeys(("move", "relocate", "reschedule", "transfer", "live-migrate"), MIGRATE),
     "reload": "`rmctl restart JOB` restarts a job",
     **dict.fromkeys(
-        ("enable", "disable"), "jobs start by themselves; `rmctl stop JOB` and `rmctl start JOB` change that"
+        ("enable", "disable"), "jobs start automatically; use `rmctl stop JOB` and `rmctl start JOB` to control them"
     ),
     **dict.fromkeys(("attach", "ssh", "shell", "cp"), EXEC),
-    "port-forward": "jobs listen on the address of their node: `rmctl get jobs -o wide`",
+    "port-forward": "jobs listen on their node's address; see `rmctl get jobs -o wide`",
     **dict.fromkeys(("api-versions", "cluster-info"), VERSION),
     **dict.fromkeys(
         ("auth", "login", "whoami"), "`rmctl config --help` lists the commands for users, tokens and contexts"
@@ -40,7 +40,7 @@ VERBS: dict[str, str] = {
     **dict.fromkeys(("log", "tail", "journal"), "`rmctl logs JOB` prints the output of a job"),
     **dict.fromkeys(("inspect", "cat"), "`rmctl describe KIND/NAME` shows the details of a resource"),
 }
-"""Verb to hint. They stand before any guess by spelling, which would take `status` for `start`."""
+"""Hints by verb. They take precedence over spelling suggestions, which would mistake `status` for `start`."""
 
 KINDS: dict[str, str] = {
     **dict.fromkeys(("pod", "pods", "container", "containers", "process", "processes", "task", "tasks"), JOBS),
@@ -55,27 +55,27 @@ KINDS: dict[str, str] = {
     **dict.fromkeys(("context", "contexts"), "`rmctl config contexts` lists the contexts"),
     "server": "`rmctl server status` describes the server",
 }
-"""Kind to hint."""
+"""Hints by kind."""
 
-NO_TERMINAL = "commands get no terminal, so interactive programs do not work; -i passes stdin"
+NO_TERMINAL = "no terminal is allocated, so interactive programs do not work; use -i to pass stdin"
 SINCE = "--since takes a duration such as 1h, or a time such as 2026-01-31T10:00:00Z"
 SURPLUS = "ARGUMENT"
-"""Stands for an argument more than the command takes."""
+"""The hint key for an unexpected extra argument."""
 MISSING = "MISSING"
-"""Stands for an argument that the command requires."""
+"""The hint key for a missing required argument."""
 OPTIONS: dict[str, dict[str, str]] = {
     "rmctl exec": {"-t": NO_TERMINAL, "--tty": NO_TERMINAL},
-    "rmctl logs": {"--since-time": SINCE, "-p": "--previous prints the attempt before"},
-    "rmctl apply": {"-w": "--wait waits until the resources are ready", "-k": "rmctl does not read kustomizations"},
-    "rmctl events": {"-f": "-w prints new events"},
+    "rmctl logs": {"--since-time": SINCE, "-p": "--previous prints the previous attempt"},
+    "rmctl apply": {"-w": "--wait waits until the resources are ready", "-k": "rmctl does not support kustomize"},
+    "rmctl events": {"-f": "use -w to follow new events"},
     "rmctl get": {
         "--show-labels": "-o wide has a column for labels",
-        MISSING: "`rmctl get resources` lists all kinds, with -A those of all projects",
+        MISSING: "`rmctl get resources` lists all kinds; add -A to include all projects",
     },
-    "rmctl top": {"--sort-by": "the fullest come first"},
-    "rmctl secret": {"get": "nobody can read a secret back; `rmctl secret list` shows its keys and digests"},
+    "rmctl top": {"--sort-by": "the output is always sorted by claimed capacity, highest first"},
+    "rmctl secret": {"get": "secret values cannot be read back; `rmctl secret list` shows keys and digests"},
     "rmctl secret set": {
         SURPLUS: "the value is read from stdin, since other users can read arguments: `rmctl secret set NAME KEY <FILE`"
     },
 }
-"""Command to hints for options and verbs that it does not have."""
+"""Hints for unsupported options and subcommands, by command."""

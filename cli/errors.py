@@ -1,4 +1,4 @@
-"""Errors of the command line: each has a message for people, an exit code, and a Status object for programs."""
+"""CLI errors. Each has a human-readable message, an exit code, and a machine-readable Status object."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ INTERRUPTED = 130
 
 
 class CliError(Exception):
-    """`lines` are printed after `rmctl: error: `, each on a line of its own; `hint` follows them."""
+    """The base error. Each of its `lines` is printed with the prefix `rmctl: error: `, followed by `hint`."""
 
     exit_code = FAILED
     reason = "Failed"
@@ -34,7 +34,7 @@ class CliError(Exception):
         return (self.message,)
 
     def document(self) -> dict[str, Any]:
-        """The Status object that `-o json` prints."""
+        """Return the Status object that `-o json` prints."""
         details: dict[str, Any] = {"exitCode": self.exit_code}
         if self.hint:
             details["hint"] = self.hint
@@ -56,7 +56,7 @@ class UsageProblem(CliError):
 
 
 class UnknownKind(UsageProblem):
-    """No kind has this name; `near` is a kind with a similar name, or empty."""
+    """No kind has this name. `near` is a suggested kind with a similar name, or empty."""
 
     def __init__(self, word: str, near: str = "", *, hint: str = "") -> None:
         message = messages.UNKNOWN_KIND.format(kind=word, near=f" (did you mean {near}?)" if near else "")
@@ -65,7 +65,7 @@ class UnknownKind(UsageProblem):
 
 
 class Problem(NamedTuple):
-    """`where` is `FILE:LINE:COLUMN`, `FILE`, or empty."""
+    """An error in a manifest. `where` is `FILE:LINE:COLUMN`, `FILE`, or empty."""
 
     where: str
     message: str
@@ -75,7 +75,7 @@ class Problem(NamedTuple):
 
 
 class BadManifest(CliError):
-    """A file is invalid; `problems` are all that were found in it."""
+    """A manifest is invalid. `problems` lists every error found in it."""
 
     exit_code = USAGE
     reason = "Invalid"
@@ -89,12 +89,12 @@ class BadManifest(CliError):
 
 
 class Unreachable(CliError):
-    """No rmctl server answers at the address."""
+    """No rmctl server is responding at the address."""
 
     exit_code = UNREACHABLE
     reason = "Unreachable"
     errno: int | None = None
-    """Why the connection could not be opened, if the system said so."""
+    """The OS error code of the failed connection attempt, if any."""
 
 
 class BadEnvironment(CliError):
@@ -105,28 +105,28 @@ class BadEnvironment(CliError):
 
 
 class TimedOut(CliError):
-    """The time limit was reached before the condition was met."""
+    """The timeout expired before the condition was met."""
 
     exit_code = TIMED_OUT
     reason = "Timeout"
 
 
 class Stalled(CliError):
-    """A resource is stalled: it needs attention."""
+    """A resource is stalled and needs attention."""
 
     exit_code = STALLED
     reason = "Stalled"
 
 
 class NoPlace(CliError):
-    """A job cannot be placed now."""
+    """A job cannot be scheduled at the moment."""
 
     exit_code = NO_PLACE
     reason = "Unschedulable"
 
 
 class Cause(NamedTuple):
-    """A field that the server rejects; `document` counts the documents of a batch from 0."""
+    """A field that the server rejected. `document` is the zero-based index of its document in the batch."""
 
     field: str
     message: str
@@ -139,7 +139,7 @@ class Cause(NamedTuple):
 
 
 class ServerRefused(CliError):
-    """The server answered with an error. `EXITS` maps its status to the exit code; a corrupt resource exits 5."""
+    """The server returned an error. `EXITS` maps the HTTP status to an exit code; a corrupt resource exits 5."""
 
     def __init__(self, code: int, reason: str, message: str, causes: Sequence[Cause] = (), *, hint: str = "") -> None:
         super().__init__(message, hint=hint)
@@ -154,11 +154,11 @@ class ServerRefused(CliError):
         return (f"({self.reason}) {self.message}" if self.reason else self.message,)
 
     def document(self) -> dict[str, Any]:
-        found = super().document()
-        found["code"] = self.code
+        status = super().document()
+        status["code"] = self.code
         if self.causes:
-            found["details"]["causes"] = [{"field": c.field, "message": c.message} for c in self.causes]
-        return found
+            status["details"]["causes"] = [{"field": c.field, "message": c.message} for c in self.causes]
+        return status
 
 
 CORRUPT = "CorruptRow"

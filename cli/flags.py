@@ -1,4 +1,4 @@
-"""The global flags, which may stand anywhere on the command line."""
+"""The global flags, which may appear anywhere on the command line."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ RESPELLED = {"--dry-run": "--dry-run=server", "--all-namespaces": "--all-project
 
 
 class Flags(NamedTuple):
-    """The values as given; None for a flag that is absent."""
+    """The raw values of the global flags. None means that the flag was not passed."""
 
     project: str | None = None
     server: str | None = None
     context: str | None = None
     output: str | None = None
     earlier_projects: tuple[str, ...] = ()
-    """The values of a repeated -p before the last one. Only commands that take several projects use them."""
+    """All but the last value of a repeated -p. Used only by commands that accept several projects."""
 
 
-def split(words: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
-    """The global flags, the verb, and the words for the verb. Raises UsageProblem for a flag without a value."""
+def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
+    """Split arguments into global flags, the verb, and its arguments. Raises UsageProblem if a flag has no value."""
     flags, verb, rest = Flags(), None, list[str]()
-    queue = list(words)
+    queue = list(args)
     while queue:
         word = queue.pop(0)
         if word == "--":
@@ -43,30 +43,30 @@ def split(words: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
             if verb in VERBS and VERBS[verb].own_flags:
                 return flags, verb, [*rest, *queue]
             continue
-        field, value = _global(word)
+        field, value = _parse_global_flag(word)
         if field is None:
             value_follows = word == "--dry-run" and queue[:1] in (["client"], ["server"])
-            rest.append(f"{word}={queue.pop(0)}" if value_follows else _respelled(word))
+            rest.append(f"{word}={queue.pop(0)}" if value_follows else _normalize_flag(word))
         else:
             if value is None:
                 if not queue:
-                    raise UsageProblem(f"{word} needs a value")
+                    raise UsageProblem(f"{word} requires a value")
                 value = queue.pop(0)
             if verb == "logs" and word.startswith("-n") and value.isdecimal():
-                rest += ["--tail", value]  # as in tail and journalctl; `-p 5` is the project 5
+                rest += ["--tail", value]  # as in tail and journalctl; `-p 5` still selects project 5
                 continue
             if verb == "patch" and word.startswith("-p") and value[:1] in ("{", "["):
-                rest += ["--patch", value]  # as in kubectl: no project has such a name
+                rest += ["--patch", value]  # as in kubectl; this cannot be a project name
                 continue
             if field == "project" and flags.project is not None:
                 flags = flags._replace(earlier_projects=(*flags.earlier_projects, flags.project))
-            given: dict[str, Any] = {field: value}
-            flags = flags._replace(**given)
+            update: dict[str, Any] = {field: value}
+            flags = flags._replace(**update)
     return flags, verb, rest
 
 
-def _global(word: str) -> tuple[str | None, str | None]:
-    """The field that a word sets, and its value if the word contains one."""
+def _parse_global_flag(word: str) -> tuple[str | None, str | None]:
+    """Return the Flags field that an argument sets, and its inline value if it has one."""
     name, equals, value = word.partition("=")
     if name in LONG:
         return LONG[name], value if equals else None
@@ -76,8 +76,8 @@ def _global(word: str) -> tuple[str | None, str | None]:
     return None, None
 
 
-def _respelled(word: str) -> str:
-    """Rewrite `--wait=false` as `--no-wait`, a bare `--dry-run` as `--dry-run=server`, and kubectl's word for -A."""
+def _normalize_flag(word: str) -> str:
+    """Rewrite `--wait=false` as `--no-wait`, `--dry-run` as `--dry-run=server`, and `--all-namespaces` as -A."""
     if word in RESPELLED:
         return RESPELLED[word]
     name, _, value = word.partition("=")

@@ -1,4 +1,4 @@
-"""The command `rmctl`: finds the verb, runs it, and turns every error into a message and an exit code."""
+"""The `rmctl` entry point: dispatches to a verb, and converts every error to a message and an exit code."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from types import TracebackType
 CLOSED_PIPE = 0
 INTERRUPTED = 130
 GC_THRESHOLD = 50_000
-"""Higher than Python's default: a short call keeps nearly all of its objects until it exits, so collecting is waste."""
+"""Higher than Python's default: a short command keeps nearly all its objects until exit, so collection is wasted."""
 
 
 def main(words: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code. An unexpected exception prints one line and exits 1."""
-    sys.excepthook = _unexpected
-    given = list(sys.argv[1:] if words is None else words)
+    sys.excepthook = _report_unhandled
+    args = list(sys.argv[1:] if words is None else words)
     threshold = gc.get_threshold()
     gc.set_threshold(GC_THRESHOLD, *threshold[1:])
     try:
-        code = _run_reporting_errors(given)
+        code = _run_reporting_errors(args)
         sys.stdout.flush()
     except BrokenPipeError:
         return _closed_pipe()
@@ -35,35 +35,35 @@ def main(words: Sequence[str] | None = None) -> int:
     return code
 
 
-def _run_reporting_errors(words: list[str]) -> int:
+def _run_reporting_errors(args: list[str]) -> int:
     from rmctl.cli.errors import CliError
     from rmctl.cli.output.terminal import prepare
 
     prepare()
     try:
-        return _run(words)
+        return _run(args)
     except CliError as error:
         from rmctl.cli.reporting import report
 
-        report(error, words)
+        report(error, args)
         return error.exit_code
     except RecursionError:
         from rmctl.cli.reporting import report
 
-        report(CliError("the answer is nested too deeply to be printed"), words)
+        report(CliError("the response is nested too deeply to print"), args)
         return CliError.exit_code
 
 
-def _run(words: list[str]) -> int:
+def _run(args: list[str]) -> int:
     from rmctl.resources.version import VERSION
 
-    if words == ["--version"]:
+    if args == ["--version"]:
         sys.stdout.write(f"rmctl {VERSION}\n")
         return 0
     from rmctl.cli.command_table import VERBS, overview
     from rmctl.cli.flags import split
 
-    flags, verb, rest = split(words)
+    flags, verb, rest = split(args)
     if verb == "help":
         verb, rest = (rest[0], [*rest[1:], "--help"]) if rest else (None, [])
     if verb is None:
@@ -90,20 +90,20 @@ def _unknown_verb(verb: str) -> Exception:
 
     if verb in equivalents.VERBS:
         return UsageProblem(f'unknown verb "{verb}"', hint=equivalents.VERBS[verb])
-    near = get_close_matches(verb, VERBS, n=1)
-    guess = f" (did you mean {near[0]}?)" if near else ""
-    return UsageProblem(f'unknown verb "{verb}"{guess}', hint="rmctl --help")
+    matches = get_close_matches(verb, VERBS, n=1)
+    suggestion = f" (did you mean {matches[0]}?)" if matches else ""
+    return UsageProblem(f'unknown verb "{verb}"{suggestion}', hint="rmctl --help")
 
 
-def _unexpected(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """The hook for a bug in rmctl; RMCTL_TRACEBACK=1 prints the traceback."""
+def _report_unhandled(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """Report an unhandled exception, which is a bug in rmctl. RMCTL_TRACEBACK=1 prints the traceback."""
     if os.environ.get("RMCTL_TRACEBACK"):
         sys.__excepthook__(kind, error, trace)
         return
     from rmctl.cli.output.terminal import say
 
     say(f"rmctl: error: {' '.join(f'{kind.__name__}: {error}'.split())}")
-    say("hint: this is a bug in rmctl; RMCTL_TRACEBACK=1 prints the traceback")
+    say("hint: this is a bug in rmctl; set RMCTL_TRACEBACK=1 to print the traceback")
 
 
 def _closed_pipe() -> int:
@@ -114,7 +114,7 @@ def _closed_pipe() -> int:
 
 
 def _write_failed(error: OSError) -> int:
-    """Exits 5 if the disk behind stdout is full or broken; any other OSError is raised again."""
+    """Return exit code 5 if stdout's disk is full or failing. Re-raises any other OSError."""
     if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
         raise error
     from rmctl.cli.errors import ENVIRONMENT

@@ -1,17 +1,19 @@
-"""The messages of the command line that several modules share, or that concern input."""
+"""CLI messages that concern input or are shared by several modules."""
 
 from __future__ import annotations
 
 EMPTY = "empty manifest"
 TOP_LEVEL = "manifest must be an object or a List"
-COMPOSE_FILE = "a compose file is not a manifest; write each service as a job of a bundle: rmctl init bundle NAME"
+COMPOSE_FILE = (
+    "a compose file is not a manifest; define each service as a job in a bundle, starting from rmctl init bundle NAME"
+)
 TOO_LARGE = "larger than {limit} bytes ({mib} MiB)"
 SPEC_TOO_LARGE = "spec is {size} bytes, limit is 1048576 (1 MiB)"
 
 ITEMS = "items: must be a list"
 SAME_TWICE = "{shown}: defined twice, first at {first}"
 FLAT_STATE = 'state: must be "live"'
-FLAT_REPLICA_COUNT = "replicaCount: cannot be set; it follows from resiliencePolicy"
+FLAT_REPLICA_COUNT = "replicaCount: cannot be set; it is derived from resiliencePolicy"
 
 NO_FILE = "no such file"
 DIRECTORY = "no .json, .yaml or .yml files in this directory"
@@ -19,34 +21,36 @@ FIFO = "is a named pipe; use -f - to read from a pipe"
 SOCKET = "is a socket, not a file"
 UNREADABLE = "cannot be read: {why}"
 REMOTE = "URLs are not supported; download the file first"
-NO_INPUT = "no input: give -f FILE, -f DIRECTORY or -f -"
+NO_INPUT = "no input: specify -f FILE, -f DIRECTORY or -f -"
 
-DURATION = '{option} "{text}": write it as 90s, 10m or 1h30m, above zero and at most 366d'
+DURATION = '{option} "{text}": expected a positive duration of at most 366d, such as 90s, 10m or 1h30m'
 SERVER_ADDRESS = '"{text}" is not unix:PATH, HOST:PORT, http://HOST:PORT or https://HOST:PORT'
-SOCKET_PATH = "socket path is {size} bytes, limit 107"
+SOCKET_PATH = "socket path is {size} bytes, limit is 107"
 UNKNOWN_KIND = 'unknown kind "{kind}"{near}'
 NAME_NEEDED = "{kind}: a name is required, as KIND NAME or KIND/NAME"
 BAD_NAME = '{kind} name "{name}": {problem}'
-JOB_NAME = "expected BUNDLE/JOB or BUNDLE/ROLE/JOB, with the role primary or backup"
+JOB_NAME = "expected BUNDLE/JOB or BUNDLE/ROLE/JOB, where ROLE is primary or backup"
 OUTPUT = '-o "{text}": must be one of {allowed}'
 NO_OUTPUT = '-o "{text}": this verb has no output formats'
 JSONPATH = "jsonpath: {problem}"
 FOR = '--for "{text}": must be one of Ready, create, delete, condition=TYPE[=STATUS], jsonpath=EXPRESSION[=VALUE]'
 DRY_RUN = '--dry-run "{text}": must be one of client, server'
 
-UNREACHABLE = "no server answers at {address}: {why}"
+UNREACHABLE = "cannot reach the server at {address}: {why}"
 NOT_RMCTL = "{address} is not an rmctl server: {why}"
 NO_TLS = "{address}: the server requires TLS"
 NOT_TRUSTED = "{address}: the server's certificate is not trusted: {why}"
 NOT_TLS = "{address}: the server does not use TLS"
 BAD_PEM = "{path}: not a usable certificate: {why}"
-LOST = "the connection to {address} was lost before the server answered: {why}"
+LOST = "the connection to {address} was lost before the server responded: {why}"
 SKEW = "the server at {address} has version {server}, which rmctl {client} does not support"
 LOOSE_CONTEXTS = "{path} contains a token and other users can read it; run `chmod 600 {quoted}`"
 BAD_CONTEXTS = "{path}: {problem}"
 NO_CONTEXT = '{path} has no context "{name}"'
 
-KINDS_HINT = "rmctl api-resources lists the kinds"
-AUTHORITY_HINT = "set RMCTL_AUTHORITY to the certificate of its CA, which `rmctl config authority` prints on the server"
-STARTING_HINT = "a server (pid {pid}) is starting or stopping there: try again in a few seconds"
-START_HINT = "start a server with `rmctl server`, or give the address of one with --server or RMCTL_SERVER"
+KINDS_HINT = "run rmctl api-resources to list the available kinds"
+AUTHORITY_HINT = (
+    "set RMCTL_AUTHORITY to the server's CA certificate; run `rmctl config authority` on the server to print it"
+)
+STARTING_HINT = "a server (pid {pid}) is starting or stopping at this address; try again in a few seconds"
+START_HINT = "start a server with `rmctl server`, or specify its address with --server or RMCTL_SERVER"

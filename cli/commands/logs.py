@@ -159,10 +159,8 @@ def _print_job(
     if not text:
         say(f"job/{key.people} has no output")
     elif previous or (truncated and tail is None):
-        omitted = _omitted_output_hint(text, headers) if truncated else ""
-        say(
-            f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{omitted}"
-        )
+        more = _omitted_output_hint(text, headers) if truncated else ""
+        say(f"attempt {headers.get('rmctl-log-attempt', '-')}, instance {headers.get('rmctl-log-instance', '-')}{more}")
     return 0
 
 

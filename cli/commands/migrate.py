@@ -125,7 +125,8 @@ def _follow(session: Session, target: Target, output_format: str) -> int:
         out(safe(f"job/{migration['spec']['job']} was evicted from {status(migration).get('sourceNode')}"))
     else:
         migration_status = status(migration)
-        summary = f"is running on {migration_status.get('targetNode')}, moved from {migration_status.get('sourceNode')}{_duration(migration_status)}"
+        source, destination = migration_status.get("sourceNode"), migration_status.get("targetNode")
+        summary = f"is running on {destination}, moved from {source}{_duration(migration_status)}"
         out(safe(f"job/{migration['spec']['job']} {summary}"))
     return 0
 

@@ -1,4 +1,4 @@
-"""The demo of a pool that buys its machines: jobs wait, run on new machines, and end; then the machines go."""
+"""The elastic pool demo: pending jobs trigger instance launches, run to completion, and the instances terminate."""
 
 from __future__ import annotations
 
@@ -30,41 +30,40 @@ from rmctl.resources.durations import format_duration
 
 CLOUD = EXAMPLES / "11-cloud"
 SETTINGS = """\
-agentAddress = "unix:{folder}/agents.sock"
+agentAddress = "unix:{data_dir}/agents.sock"
 
 [aws]
 region = "{region}"
 profile = "demo"
-credentials = "{folder}/aws-credentials"
+credentials = "{data_dir}/aws-credentials"
 endpoint = "{endpoint}"
 """
 CREDENTIALS = "[demo]\naws_access_key_id = demo\naws_secret_access_key = demo\n"
 WIDTH = 11
-"""Of the name of a step."""
 Found = list[dict[str, Any]]
 
 
 def run(*, once: bool = False, data: Path | None = None) -> int:
-    """Returns 0 after Ctrl-C or, with `once`, once all machines were given back; 1 if a step takes too long."""
-    folder = (data or Path(".demo")).absolute()
-    address = f"unix:{folder}/rmctl.sock"
+    """Return 0 after Ctrl-C or, with `once`, after all instances are terminated. Return 1 if a step times out."""
+    data_dir = (data or Path(".demo")).absolute()
+    address = f"unix:{data_dir}/rmctl.sock"
     parse_address(address)
     listen = f"127.0.0.1:{free_port(0)}"
-    processes = Processes(folder, listen, out)
+    processes = Processes(data_dir, listen, out)
     cloud = Ec2(processes)
-    check_unused(folder)
-    clear(folder)
+    check_unused(data_dir)
+    clear(data_dir)
     session = Session(Flags(server=address))
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, interrupt)
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, interrupt)
     try:
         endpoint = cloud.start()
         out(f"EC2 ready     {endpoint}")
-        (folder / "aws-credentials").write_text(CREDENTIALS)
-        processes.write_settings(SETTINGS.format(folder=folder, region=REGION, endpoint=endpoint))
+        (data_dir / "aws-credentials").write_text(CREDENTIALS)
+        processes.write_settings(SETTINGS.format(data_dir=data_dir, region=REGION, endpoint=endpoint))
         processes.start_server()
         out()
-        succeeded = _play(session)
+        succeeded = _run_scenario(session)
         if once:
             settle(session, "cloud")
             print_resources(session)
@@ -72,15 +71,15 @@ def run(*, once: bool = False, data: Path | None = None) -> int:
         _print_suggestions(address)
         print_events(session)
     except KeyboardInterrupt:
-        say("Stopping the server, the machines and their jobs")
+        say("Stopping the server, the instances and their jobs")
     finally:
         cloud.stop()
         processes.stop()
     return 0
 
 
-def _play(session: Session) -> bool:
-    """Apply the examples, and print each step once it is done. False if one takes too long."""
+def _run_scenario(session: Session) -> bool:
+    """Apply the examples and print each step as it completes. Return False if a step times out."""
     session.client.send("DELETE", paths.item(Target(session.kind("pool"), "default"), session.project))
     pool, bundle = (load([str(CLOUD / name)]) for name in ("pool.yaml", "report.yaml"))
     send(session, pool, dry_run=False)
@@ -92,28 +91,28 @@ def _play(session: Session) -> bool:
 
 
 def _await_step(session: Session, name: str, step: Callable[[Found, Found], str]) -> bool:
-    """Wait until `step` returns a text about the jobs and the nodes, and print it."""
-    end = time.monotonic() + LIMIT_SECONDS
+    """Poll until `step` returns a non-empty summary of the jobs and nodes, then print it."""
+    deadline = time.monotonic() + LIMIT_SECONDS
     with open_progress(lines=False) as progress:
-        while time.monotonic() < end:
+        while time.monotonic() < deadline:
             jobs, nodes = (fetch_all(session, session.kind(kind), {}).items for kind in ("job", "node"))
             text = step(jobs, nodes)
             if text:
                 break
-            progress.update(name, next((ready(one).message for one in (*jobs, *nodes)), ""))
+            progress.update(name, next((ready(resource).message for resource in (*jobs, *nodes)), ""))
             time.sleep(POLL_SECONDS)
     if not text:
-        say(f"{name}: not within {format_duration(LIMIT_SECONDS)}")
+        say(f"{name}: timed out after {format_duration(LIMIT_SECONDS)}")
         return False
     out(f"{name.ljust(WIDTH)}  {safe(text)}")
     return True
 
 
-def _ordered(jobs: Found, nodes: Found) -> str:
-    """Once every job has its place on a machine that does not exist yet."""
+def _requested(jobs: Found, nodes: Found) -> str:
+    """Complete once every job is assigned to a node whose instance has yet to launch."""
     if not jobs or not all(status(job).get("node") for job in jobs):
         return ""
-    return f"{len(jobs)} jobs wait for {len(nodes)} machines: {_names(nodes)}"
+    return f"{len(jobs)} jobs are waiting for {len(nodes)} instances: {_names(nodes)}"
 
 
 def _launched(_jobs: Found, nodes: Found) -> str:
@@ -123,23 +122,23 @@ def _launched(_jobs: Found, nodes: Found) -> str:
 
 def _running(jobs: Found, nodes: Found) -> str:
     started = all(status(job).get("phase") in ("running", "completed") for job in jobs)
-    return f"{len(jobs)} jobs on {len(nodes)} machines" if started else ""
+    return f"{len(jobs)} jobs on {len(nodes)} instances" if started else ""
 
 
 def _completed(jobs: Found, _nodes: Found) -> str:
     return f"{len(jobs)} jobs" if all(status(job).get("phase") == "completed" for job in jobs) else ""
 
 
-def _given_back(_jobs: Found, nodes: Found) -> str:
-    return "" if nodes else "all machines, since they had no jobs for 5s"
+def _terminated(_jobs: Found, nodes: Found) -> str:
+    return "" if nodes else "all instances, after being idle for 5s"
 
 
 STEPS: dict[str, Callable[[Found, Found], str]] = {
-    "ordered": _ordered,
+    "requested": _requested,
     "launched": _launched,
     "running": _running,
     "completed": _completed,
-    "given back": _given_back,
+    "terminated": _terminated,
 }
 
 
@@ -149,9 +148,9 @@ def _names(items: Found) -> str:
 
 def _print_suggestions(address: str) -> None:
     commands = [
-        ("rmctl restart report --no-wait", "buy machines again"),
-        ("rmctl why job/report/primary/north", "see how far its machine is"),
-        ("rmctl describe pool/cloud", "see machines, prices and what is sold out"),
+        ("rmctl restart report --no-wait", "launch instances again"),
+        ("rmctl why job/report/primary/north", "check its instance's progress"),
+        ("rmctl describe pool/cloud", "show instances, prices and capacity shortages"),
     ]
     out()
     out("Try this in a second terminal, in the same directory:")
@@ -160,5 +159,5 @@ def _print_suggestions(address: str) -> None:
     for line in lines([(command, f"# {purpose}") for command, purpose in commands]):
         out(f"  {line}")
     out()
-    out("Following events. Ctrl-C stops everything.")
+    out("Following events. Press Ctrl-C to stop everything.")
     out()

@@ -1,4 +1,4 @@
-"""`rmctl demo`, and the tools of `rmctl dev` for people who write definitions and placement plugins."""
+"""`rmctl demo`, and the `rmctl dev` tools for authors of custom kinds and placement plugins."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ REPOSITORY, NUMBER = "acme/site", 12
 
 def forge(
     listen: Annotated[
-        str, typer.Option("--listen", metavar="HOST:PORT", help="the address; port 0 is any free port")
+        str, typer.Option("--listen", metavar="HOST:PORT", help="address to listen on; port 0 picks a free port")
     ] = "127.0.0.1:7070",
-    head: Annotated[str, typer.Option("--head", metavar="SHA", help="the head commit of its pull request")] = HEAD,
+    head: Annotated[str, typer.Option("--head", metavar="SHA", help="head commit of the fake pull request")] = HEAD,
 ) -> int:
-    """Run a fake of GitHub's REST API on this machine until Ctrl-C."""
+    """Run a fake GitHub REST API on this machine until Ctrl-C."""
     import uvicorn
 
     from rmctl.cli.demo.fake_github import FakeGitHub, Pull
@@ -37,7 +37,7 @@ def forge(
     host, colon, port = listen.rpartition(":")
     if not colon or not port.isdecimal() or host not in ("127.0.0.1", "localhost"):
         raise UsageProblem(
-            f'--listen "{listen}": expected 127.0.0.1:PORT; the fake has no passwords, so it is local only'
+            f'--listen "{listen}": expected 127.0.0.1:PORT; the fake API has no authentication and must stay local'
         )
     if not re.fullmatch("[0-9a-f]{40}", head):
         raise UsageProblem(f'--head "{head}": expected 40 hex digits')
@@ -58,53 +58,53 @@ def forge(
 app.command("forge")(forge)
 
 
-@app.command("replay", help="Repeat a decision of the placer from the log. Exits 1 if the result differs.")
+@app.command("replay", help="Replay a recorded placement decision. Exits 1 if the result differs.")
 def replay(
     context: typer.Context,
     decision: Annotated[
         str,
-        typer.Argument(metavar="DECISION", help="the id of the event, or job/NAME for the newest decision about a job"),
+        typer.Argument(metavar="DECISION", help="event ID, or job/NAME for that job's latest decision"),
     ],
 ) -> int:
     session: Session = context.obj
-    form = session.output("json", "yaml")
-    event = decision if decision.isascii() and decision.isdecimal() else _newest(session, decision)
-    found = session.client.get(f"{paths.ROOT}/decisions/{event}")
-    if form:
-        emit(found, form)
-    elif found.get("equal") is None:
-        out(safe(f"decision {event} cannot be repeated: {found.get('reason')}"))
+    output_format = session.output("json", "yaml")
+    event = decision if decision.isascii() and decision.isdecimal() else _latest_decision_id(session, decision)
+    result = session.client.get(f"{paths.ROOT}/decisions/{event}")
+    if output_format:
+        emit(result, output_format)
+    elif result.get("equal") is None:
+        out(safe(f"decision {event} cannot be replayed: {result.get('reason')}"))
     else:
-        decided = found.get("decided") or {}
-        out(safe(f"decision {event}: {'equal' if found['equal'] else 'not equal'}"))
+        decided = result.get("decided") or {}
+        out(safe(f"decision {event}: {'equal' if result['equal'] else 'not equal'}"))
         out(safe(f"  decided   {decided.get('sentence', '')}"))
-        out(safe(f"  replayed  {(found.get('replayed') or {}).get('sentence', '')}"))
-        if not found["equal"]:
+        out(safe(f"  replayed  {(result.get('replayed') or {}).get('sentence', '')}"))
+        if not result["equal"]:
             say(f"Next: rmctl dev replay {event} -o json")
-    return 0 if found.get("equal") else FOUND_DIFFERENCES
+    return 0 if result.get("equal") else FOUND_DIFFERENCES
 
 
-def _newest(session: Session, word: str) -> str:
-    """The event id of the newest decision about a job. Raises UsageProblem if there is none."""
+def _latest_decision_id(session: Session, word: str) -> str:
+    """Return the event ID of a job's latest placement decision. Raises UsageProblem if there is none."""
     (target,) = named_targets([word], session.kind)
     query = {"for": f"job/{target.name}", "project": target.project or session.project}
-    listed: list[dict[str, Any]] = session.client.get(paths.EVENTS, query).get("items", [])
-    found = next((event for event in listed if event.get("type") in DECISIONS), None)
-    if found is None:
-        raise UsageProblem(f"{target} has no decision of the placer on record")
-    return str(found["id"])
+    events: list[dict[str, Any]] = session.client.get(paths.EVENTS, query).get("items", [])
+    latest = next((event for event in events if event.get("type") in DECISIONS), None)
+    if latest is None:
+        raise UsageProblem(f"{target} has no recorded placement decision")
+    return str(latest["id"])
 
 
 def demo(
     once: Annotated[
         bool, typer.Option("--once", help="exit once every example has reached its expected state")
     ] = False,
-    data: Annotated[Path | None, typer.Option(metavar="DIR", help="the folder of the demo [.demo]")] = None,
-    cloud: Annotated[bool, typer.Option("--cloud", help="show a pool that buys its machines instead")] = False,
+    data: Annotated[Path | None, typer.Option(metavar="DIR", help="demo data directory [default: .demo]")] = None,
+    cloud: Annotated[bool, typer.Option("--cloud", help="run the elastic pool demo instead")] = False,
 ) -> int:
-    """Start a server, three nodes and the examples on this machine, then print events until Ctrl-C stops them all.
+    """Start a server, three nodes and the examples on this machine, then print events until Ctrl-C.
 
-    With --cloud, start a server and a local EC2, whose machines are agents on this machine.
+    With --cloud, start a server and a mock EC2 service whose instances are local agent processes.
     """
     if cloud:
         from rmctl.cli.demo.cloud import run

@@ -1,4 +1,4 @@
-"""A fake of GitHub's REST API for pull requests, in memory, for tests and demos."""
+"""An in-memory fake of GitHub's pull request REST API, for tests and demos."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ HOUR = 3600
 
 @dataclass
 class Pull:
-    """A pull request. `checks` are conclusions by name, empty while a check runs.
+    """A pull request. `checks` maps check names to conclusions; an empty conclusion means the check is running.
 
-    A list of conclusions stands for several checks of one name. All checks are jobs of one workflow run, except those
-    in `external`, which another app made. The checks in `mends` succeed when they run again.
+    A list of conclusions represents several checks with the same name. All checks are jobs of one workflow run, except
+    those in `external`, which belong to another app. The checks in `mends` succeed when they are rerun.
     """
 
     number: int
@@ -36,48 +36,48 @@ class Pull:
     mends: tuple[str, ...] = ()
     approvals: tuple[str, ...] = ()
     reviews: list[Document] = field(default_factory=list)
-    """Reviews after the approvals: `login` (None for a deleted account), `state`, and `commit` if not the head."""
+    """Reviews that follow the approvals: `login` (None for a deleted account), `state`, and optionally `commit`."""
     readers: tuple[str, ...] = ()
-    """Reviewers who may not write to the repository."""
+    """Reviewers without write access to the repository."""
     merged: str = ""
     closed: bool = False
     mergeable: bool | None = True
     external: tuple[str, ...] = ()
     reruns: int = 0
-    """How often the failed jobs were run again."""
+    """The number of times the failed jobs were rerun."""
     rerunning: bool = False
-    """Whether they are running. They are done as soon as a caller has seen it."""
+    """True while a rerun is in progress. It completes as soon as a client has observed it."""
     protection: str = ""
-    """Why the rules of the branch refuse a merge."""
+    """The branch protection error that blocks merging, if any."""
     merges: list[Document] = field(default_factory=list)
-    """Every request to merge, with the status code of its response."""
+    """Every merge request received, with its response status code."""
 
     @property
     def completed(self) -> bool:
-        """Whether the workflow run has ended."""
-        return not self.rerunning and all(found or name in self.external for name, found in self.runs)
+        """True if the workflow run has finished."""
+        return not self.rerunning and all(conclusion or name in self.external for name, conclusion in self.runs)
 
     @property
     def runs(self) -> list[tuple[str, str]]:
-        """Each check with its conclusion."""
+        """The (name, conclusion) pair of every check."""
         return [
             (name, conclusion)
-            for name, found in self.checks.items()
-            for conclusion in ([found] if isinstance(found, str) else found)
+            for name, conclusions in self.checks.items()
+            for conclusion in ([conclusions] if isinstance(conclusions, str) else conclusions)
         ]
 
 
 class FakeGitHub:
-    """The routes of GitHub that rmctl uses, and routes below `/_forge` that set up pull requests and faults.
+    """The GitHub routes that rmctl uses, plus `/_forge` routes that set up pull requests and inject faults.
 
-    `faults` are the next responses by the end of the path: a status code, `limited` and `abuse` for the secondary rate
-    limit in both of its forms, or `lost` for a merge whose response is lost.
+    `faults` maps a path's last segment to its next responses: a status code, `limited` or `abuse` for the two forms of
+    the secondary rate limit, or `lost` for a merge whose response is lost.
     """
 
     def __init__(self) -> None:
         self.pulls: dict[tuple[str, int], Pull] = {}
         self.renamed: dict[str, str] = {}
-        """New names of repositories by their old ones, which redirect."""
+        """Maps old repository names to new ones. Requests for an old name are redirected."""
         self.faults: dict[str, list[str]] = {}
         self.remaining = LIMIT
         self.calls: list[str] = []
@@ -102,7 +102,7 @@ class FakeGitHub:
         )
 
     async def redirect(self, request: Request, respond: RequestResponseEndpoint) -> Response:
-        """Send callers of a renamed repository to its new name."""
+        """Redirect requests for a renamed repository."""
         _, first, owner, name, *rest = [*request.url.path.split("/"), "", ""]
         renamed = self.renamed.get(f"{owner}/{name}") if first == "repos" else None
         if renamed is None:
@@ -111,126 +111,134 @@ class FakeGitHub:
         return RedirectResponse(target, 301 if request.method == "GET" else 307)
 
     async def pull(self, request: Request) -> Response:
-        found = self._find(request)
-        if found is None:
-            return self._problem(404, "Not Found")
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
         document = {
-            "number": found.number,
-            "state": "closed" if found.merged or found.closed else "open",
-            "merged": bool(found.merged),
-            "mergeable": found.mergeable,
-            "merge_commit_sha": found.merged or None,
-            "head": {"sha": found.head, "ref": "topic"},
+            "number": pull.number,
+            "state": "closed" if pull.merged or pull.closed else "open",
+            "merged": bool(pull.merged),
+            "mergeable": pull.mergeable,
+            "merge_commit_sha": pull.merged or None,
+            "head": {"sha": pull.head, "ref": "topic"},
             "base": {"ref": "main"},
         }
         return self._respond(request, document)
 
     async def reviews(self, request: Request) -> Response:
-        found = self._find(request)
-        if found is None:
-            return self._problem(404, "Not Found")
-        given = [*({"login": name, "state": "APPROVED"} for name in found.approvals), *found.reviews]
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
+        submitted = [*({"login": name, "state": "APPROVED"} for name in pull.approvals), *pull.reviews]
         reviews = [
             {
                 "user": None if review["login"] is None else {"login": review["login"]},
                 "state": review["state"],
-                "commit_id": review.get("commit", found.head),
+                "commit_id": review.get("commit", pull.head),
             }
-            for review in given
+            for review in submitted
         ]
         return self._respond(request, reviews)
 
     async def permission(self, request: Request) -> Response:
         login, repository = request.path_params["login"], self._repository(request)
         if login.endswith("[bot]"):
-            return self._problem(404, f"{login} is not a user")
+            return self._error_response(404, f"{login} is not a user")
         reads = any(login in pull.readers for (name, _), pull in self.pulls.items() if name == repository)
         return self._respond(request, {"permission": "read" if reads else "write"})
 
     async def check_runs(self, request: Request) -> Response:
-        found = next((pull for pull in self.pulls.values() if pull.head == request.path_params["sha"]), None)
-        if found is None:
-            return self._problem(422, "No commit found for SHA")
+        pull = next(
+            (candidate for candidate in self.pulls.values() if candidate.head == request.path_params["sha"]), None
+        )
+        if pull is None:
+            return self._error_response(422, "No commit found for SHA")
         runs = []
-        for number, (name, conclusion) in enumerate(found.runs, found.number * 1000):
-            runs_again = found.rerunning and conclusion == "failure" and name not in found.external
-            shown = None if runs_again else conclusion or None
-            status = "completed" if shown else "in_progress"
-            runs.append({"id": number, "name": name, "status": status, "conclusion": shown})
-        if found.rerunning:
-            found.rerunning = False
-            found.checks |= dict.fromkeys(found.mends, "success")
+        for number, (name, conclusion) in enumerate(pull.runs, pull.number * 1000):
+            is_rerunning = pull.rerunning and conclusion == "failure" and name not in pull.external
+            reported = None if is_rerunning else conclusion or None
+            status = "completed" if reported else "in_progress"
+            runs.append({"id": number, "name": name, "status": status, "conclusion": reported})
+        if pull.rerunning:
+            pull.rerunning = False
+            pull.checks |= dict.fromkeys(pull.mends, "success")
         return self._respond(request, {"total_count": len(runs), "check_runs": runs})
 
     async def rerequest(self, request: Request) -> Response:
-        """Only for the token of a GitHub App, which begins with `ghs_`. The check runs again if its app wants to."""
+        """Requires a GitHub App token (`ghs_…`). As on GitHub, rerunning the check is up to the app that owns it."""
         if "ghs_" not in request.headers.get("authorization", ""):
-            return self._problem(403, "Resource not accessible by personal access token")
+            return self._error_response(403, "Resource not accessible by personal access token")
         return self._respond(request, {}, 201)
 
     async def job(self, request: Request) -> Response:
         number, index = divmod(request.path_params["id"], 1000)
-        found = self.pulls.get((self._repository(request), number))
-        if found is None or index >= len(found.runs) or found.runs[index][0] in found.external:
-            return self._problem(404, "Not Found")
+        pull = self.pulls.get((self._repository(request), number))
+        if pull is None or index >= len(pull.runs) or pull.runs[index][0] in pull.external:
+            return self._error_response(404, "Not Found")
         return self._respond(request, {"id": request.path_params["id"], "run_id": number})
 
     async def workflow_run(self, request: Request) -> Response:
-        """The workflow run of a pull request has its number."""
-        found = self._find(request)
-        if found is None:
-            return self._problem(404, "Not Found")
-        return self._respond(request, {"id": found.number, "status": "completed" if found.completed else "in_progress"})
+        """A pull request's workflow run has the pull request's number as its ID."""
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
+        return self._respond(request, {"id": pull.number, "status": "completed" if pull.completed else "in_progress"})
 
     async def rerun_failed(self, request: Request) -> Response:
-        found = self._find(request)
-        if found is None:
-            return self._problem(404, "Not Found")
-        if not found.completed:
-            return self._problem(403, "This workflow is already running")
-        found.reruns, found.rerunning = found.reruns + 1, True
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
+        if not pull.completed:
+            return self._error_response(403, "This workflow is already running")
+        pull.reruns, pull.rerunning = pull.reruns + 1, True
         return self._respond(request, {}, 201)
 
     async def merge(self, request: Request) -> Response:
-        """Merge once, and only at the head that the caller names."""
-        found = self._find(request)
-        if found is None:
-            return self._problem(404, "Not Found")
+        """Merge at most once, and only if the head matches the SHA in the request."""
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
         body = json.loads(await request.body() or b"{}")
         fault = self._next_fault("merge")
         if fault == "limited":
-            return self._problem(403, "You have exceeded a secondary rate limit.", {"retry-after": "7"})
+            return self._error_response(403, "You have exceeded a secondary rate limit.", {"retry-after": "7"})
         if fault == "abuse":
-            return self._problem(403, "You have triggered an abuse detection mechanism. Please wait a few minutes.")
+            return self._error_response(
+                403, "You have triggered an abuse detection mechanism. Please wait a few minutes."
+            )
         if fault and fault != "lost":
-            found.merges.append({**body, "answered": int(fault)})
-            return self._problem(int(fault), "Server Error")
-        if found.merged or found.closed or found.mergeable is False:
+            pull.merges.append({**body, "answered": int(fault)})
+            return self._error_response(int(fault), "Server Error")
+        if pull.merged or pull.closed or pull.mergeable is False:
             code, message = 405, "Pull Request is not mergeable"
-        elif found.protection:
-            code, message = 405, found.protection
-        elif body.get("sha") not in (None, found.head):
+        elif pull.protection:
+            code, message = 405, pull.protection
+        elif body.get("sha") not in (None, pull.head):
             code, message = 409, "Head branch was modified. Review and try the merge again."
         else:
             code, message = 200, "Pull Request successfully merged"
-            found.merged = hashlib.sha1(f"{found.number} {found.head}".encode(), usedforsecurity=False).hexdigest()
-        found.merges.append({**body, "answered": code})
+            pull.merged = hashlib.sha1(f"{pull.number} {pull.head}".encode(), usedforsecurity=False).hexdigest()
+        pull.merges.append({**body, "answered": code})
         if code != 200:
-            return self._problem(code, message)
+            return self._error_response(code, message)
         if fault == "lost":
-            return self._problem(502, "the response was lost")
-        return self._respond(request, {"sha": found.merged, "merged": True, "message": message})
+            return self._error_response(502, "the response was lost")
+        return self._respond(request, {"sha": pull.merged, "merged": True, "message": message})
 
     async def arrange(self, request: Request) -> Response:
-        """Create or change a pull request; returns it with the calls so far. Not a route of GitHub."""
+        """Create or update a pull request, and return it with the calls so far. This is not a GitHub route."""
         key = (self._repository(request), request.path_params["number"])
         if request.method == "PUT":
             changes = json.loads(await request.body())
             current = self.pulls.get(key)
             fields = {} if current is None else vars(current)
             self.pulls[key] = Pull(**{**fields, "number": key[1], **changes})
-        found = self.pulls.get(key)
-        return self._problem(404, "Not Found") if found is None else JSONResponse({**vars(found), "calls": self.calls})
+        pull = self.pulls.get(key)
+        return (
+            self._error_response(404, "Not Found")
+            if pull is None
+            else JSONResponse({**vars(pull), "calls": self.calls})
+        )
 
     async def fail_next(self, request: Request) -> Response:
         body = json.loads(await request.body())
@@ -245,8 +253,8 @@ class FakeGitHub:
         return f"{request.path_params['owner']}/{request.path_params['repo']}"
 
     def _next_fault(self, name: str) -> str:
-        waiting = self.faults.get(name, [])
-        return waiting.pop(0) if waiting else ""
+        queued = self.faults.get(name, [])
+        return queued.pop(0) if queued else ""
 
     def _respond(self, request: Request, document: Any, code: int = 200) -> Response:
         """Respond with an ETag. A 304 response does not count towards the rate limit."""
@@ -257,11 +265,11 @@ class FakeGitHub:
             return Response(status_code=304, headers={"etag": tag, **self._limits()})
         self.calls.append(f"{code} {request.url.path}")
         if self.remaining <= 0:
-            return self._problem(403, "API rate limit exceeded")
+            return self._error_response(403, "API rate limit exceeded")
         self.remaining -= 1
         return Response(text, code, {"etag": tag, **self._limits()}, "application/json; charset=utf-8")
 
-    def _problem(self, code: int, message: str, headers: Mapping[str, str] = MappingProxyType({})) -> Response:
+    def _error_response(self, code: int, message: str, headers: Mapping[str, str] = MappingProxyType({})) -> Response:
         return JSONResponse({"message": message, "status": str(code)}, code, {**self._limits(), **headers})
 
     def _limits(self) -> dict[str, str]:

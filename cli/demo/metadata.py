@@ -15,7 +15,7 @@ MAX_TOKEN_SECONDS = 21_600
 
 
 class MetadataHandler(BaseHTTPRequestHandler):
-    """Requires a session token, as version 2 of EC2's service does."""
+    """Requires a session token, like EC2's IMDSv2."""
 
     server: MetadataServer
 
@@ -47,7 +47,7 @@ class MetadataHandler(BaseHTTPRequestHandler):
 
 
 class MetadataServer(ThreadingHTTPServer):
-    """`pages` maps paths to bodies. Initially there is no notice."""
+    """`pages` maps paths to response bodies. Initially, no interruption notice is set."""
 
     daemon_threads = True
 
@@ -72,4 +72,4 @@ class MetadataServer(ThreadingHTTPServer):
                 thread.join()
 
     def handle_error(self, *_: Any, **__: Any) -> None:
-        """An agent that stops in the middle of a request is not an error."""
+        """Ignore errors, since an agent may stop in the middle of a request."""

@@ -1,4 +1,4 @@
-"""The processes of the demo: a server that is restarted when it exits, the agents and a fake of GitHub."""
+"""The demo's processes: the server, which is restarted if it exits, the agents, and a fake GitHub API."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ STOP_SECONDS = 15.0
 
 
 class NodePlan(NamedTuple):
-    """One node of the demo; capacity in vCPU."""
+    """A demo node. `capacity` is in vCPUs."""
 
     name: str
     zone: str
     host: int
-    """The last byte of its loopback address."""
+    """The last octet of the node's loopback address."""
     capacity: int = 4
     capabilities: tuple[str, ...] = ()
     devices: Path | None = None
-    """A file with the devices that the node reports."""
+    """A file listing the devices that the node reports."""
 
     def address(self, subnet: int) -> str:
         return f"127.0.{subnet}.{self.host}"
@@ -52,7 +52,7 @@ NODES = (
 
 
 class Processes:
-    """Starts processes, and stops only those, by their process ids. `report` gets a line about each that is ready."""
+    """Starts the demo's processes and stops them by PID. `report` is called with a line as each becomes ready."""
 
     def __init__(self, folder: Path, listen: str, report: Callable[[str], None]) -> None:
         self.folder = folder
@@ -67,13 +67,13 @@ class Processes:
         self._restarter = threading.Thread(target=self._restart_server, daemon=True)
 
     def start_forge(self) -> None:
-        """Call it before `start_server`, which passes the address on to the definitions."""
+        """Start the fake GitHub API. Call this before `start_server`, which passes its URL to the definitions."""
         self._forge, line = self._start(["dev", "forge", "--listen", "127.0.0.1:0"], "forge", {})
         self._server_environment = {"GITHUB_API_URL": line.split()[3]}
-        self._report("forge ready   a fake of GitHub")
+        self._report("forge ready   fake GitHub API")
 
     def install_kinds(self, definitions: Iterable[Path]) -> None:
-        """Make the demo's directory the project directory, with copies of these files. Call it before `start_server`.
+        """Copy the definitions into the demo directory and make it the project root. Call before `start_server`.
 
         A kind resolves relative paths against its own directory, so the originals would write into the installation.
         """
@@ -84,7 +84,7 @@ class Processes:
         self.write_settings(DEFINITION_SETTINGS.format(project=json.dumps(str(self.folder), ensure_ascii=False)))
 
     def write_settings(self, text: str) -> None:
-        """Call it before `start_server`, which reads them."""
+        """Write the server's settings file. Call this before `start_server`."""
         (self.folder / SETTINGS).write_text(text)
 
     def start_server(self) -> None:
@@ -92,29 +92,29 @@ class Processes:
         self._restarter.start()
 
     def start_agent(self, plan: NodePlan, subnet: int, token: str) -> None:
-        words = ["--node", plan.name, "--pool", POOL, "--server", f"unix:{self.folder}/agents.sock"]
-        words += ["--capacity", str(plan.capacity), "--zone", plan.zone, "--address", plan.address(subnet)]
+        args = ["--node", plan.name, "--pool", POOL, "--server", f"unix:{self.folder}/agents.sock"]
+        args += ["--capacity", str(plan.capacity), "--zone", plan.zone, "--address", plan.address(subnet)]
         for capability in plan.capabilities:
-            words += ["--capability", capability]
+            args += ["--capability", capability]
         if plan.devices is not None:
-            words += ["--devices", str(plan.devices)]
+            args += ["--devices", str(plan.devices)]
         else:
-            words.append("--no-gpus")  # each node would report those of this machine
-        self._report(self.start_node(plan.name, words, {"RM_JOIN_TOKEN": token}))
+            args.append("--no-gpus")  # otherwise every node would report this machine's GPUs
+        self._report(self.start_node(plan.name, args, {"RM_JOIN_TOKEN": token}))
 
     def start_node(self, name: str, flags: Sequence[str], environment: Mapping[str, str]) -> str:
-        """Start an agent with a folder of its own. Returns the line that it prints once it is ready."""
-        words = ["agent", *flags, "--data", str(self.folder / "agents" / name), "--engine", "none"]
-        self._agents[name], line = self._start(words, name, environment)
+        """Start an agent with its own data directory, and return its readiness line."""
+        args = ["agent", *flags, "--data", str(self.folder / "agents" / name), "--engine", "none"]
+        self._agents[name], line = self._start(args, name, environment)
         return line.removeprefix("rmctl ")
 
     def stop_node(self, name: str) -> None:
-        """Stop an agent, then its jobs, as if its machine was switched off."""
+        """Stop an agent and then its jobs, as if its machine had been powered off."""
         _terminate(self._agents.pop(name))
         self._stop_jobs(name)
 
     def stop(self) -> None:
-        """Stops the agents, then their jobs, then the server."""
+        """Stop the agents, then their jobs, then the server."""
         self._stopping = True
         for agent in self._agents.values():
             _terminate(agent)
@@ -133,27 +133,27 @@ class Processes:
         stop_all(self.folder / "agents" / name)
 
     def _start_server_process(self) -> subprocess.Popen[str]:
-        words = ["server", "--data", str(self.folder), "--http", self._listen]
+        args = ["server", "--data", str(self.folder), "--http", self._listen]
         if (self.folder / SETTINGS).exists():
-            words += ["--config", str(self.folder / SETTINGS)]
-        server, line = self._start(words, "server", self._server_environment)
+            args += ["--config", str(self.folder / SETTINGS)]
+        server, line = self._start(args, "server", self._server_environment)
         self._report(line.removeprefix("rmctl "))
         return server
 
     def _restart_server(self) -> None:
-        """Restarts the server whenever it exits unasked. Its jobs are not affected."""
+        """Restart the server whenever it exits unexpectedly. Jobs are not affected."""
         while not self._stopping and self._server is not None:
             self._server.wait()
             if not self._stopping:
                 self._report(f"server exited ({_exit(self._server.returncode)}), restarting it")
                 self._server = self._start_server_process()
 
-    def _start(self, words: list[str], name: str, environment: Mapping[str, str]) -> tuple[subprocess.Popen[str], str]:
-        """The process and its first line, which reports that it is ready. Raises CliError."""
+    def _start(self, args: list[str], name: str, environment: Mapping[str, str]) -> tuple[subprocess.Popen[str], str]:
+        """Start a process and return it with its first output line, which reports readiness. Raises CliError."""
         log = (self.folder / f"{name}.log").open("ab")
         self._logs.append(log)
         process = subprocess.Popen(
-            [sys.executable, "-m", "rmctl", *words],
+            [sys.executable, "-m", "rmctl", *args],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=log,

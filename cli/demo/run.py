@@ -1,4 +1,4 @@
-"""The demo: a server, three nodes and the examples, each brought to the state that its file expects."""
+"""Runs the demo: starts a server and three nodes, then applies each example and waits for its expected state."""
 
 from __future__ import annotations
 
@@ -41,32 +41,32 @@ POLL_SECONDS = 0.1
 PAGE_SECONDS = 86400
 SETTLE_SECONDS = 20.0
 LIMIT_SECONDS = 120.0
-"""For an example to reach its expected state."""
+"""How long an example may take to reach its expected state."""
 WIDTHS = (12, 7)
-"""Of the name and the state of an example."""
+"""Column widths for an example's name and state."""
 EVENT_WIDTHS = (27, 17)
-"""Of the resource and the type."""
+"""Column widths for an event's resource and type."""
 GREEN, YELLOW, DIM = "32", "33", "2"
-COLOURS = {"runs": GREEN, "merged": GREEN, "written": GREEN, "waits": YELLOW}
+COLOURS = {"running": GREEN, "merged": GREEN, "written": GREEN, "waiting": YELLOW}
 OUTCOMES = {
     "NotYet": ("booked", "on {booked[message]} from {status[start]} until {status[end]}"),
     "Merged": ("merged", "as {status[mergeSha]:.12}"),
     "Written": ("written", "to {spec[path]}"),
 }
-"""The state and details of an example that is not a bundle, by its Ready reason."""
+"""Maps the Ready reason of a non-bundle example to its state and a template for its details."""
 
 
 class Expectation(NamedTuple):
-    """`CONDITION[=STATUS][/REASON]`."""
+    """An example's expected state, written as `CONDITION[=STATUS][/REASON]`."""
 
     type: str
     status: str = "True"
     reason: str = ""
 
     def met(self, item: dict[str, Any]) -> bool:
-        found = condition(item, self.type)
-        current = found.get("observedGeneration") == item["metadata"]["generation"]
-        return current and found.get("status") == self.status and self.reason in ("", found["reason"])
+        entry = condition(item, self.type)
+        current = entry.get("observedGeneration") == item["metadata"]["generation"]
+        return current and entry.get("status") == self.status and self.reason in ("", entry["reason"])
 
     def __str__(self) -> str:
         return f"{self.type}={self.status}" + (f"/{self.reason}" if self.reason else "")
@@ -79,7 +79,7 @@ def parse_expectation(text: str) -> Expectation:
 
 
 def run(*, once: bool = False, data: Path | None = None) -> int:
-    """Returns 0 after Ctrl-C or, with `once`, if every example has reached its expected state; else 1."""
+    """Return 0 after Ctrl-C or, with `once`, if every example reached its expected state. Otherwise return 1."""
     folder = (data or Path(".demo")).absolute()
     address = f"unix:{folder}/rmctl.sock"
     parse_address(address)
@@ -90,17 +90,17 @@ def run(*, once: bool = False, data: Path | None = None) -> int:
 def _run_in(folder: Path, address: str, workspace: Workspace, *, once: bool) -> int:
     processes = Processes(folder, workspace.listen, out)
     session = Session(Flags(server=address))
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, interrupt)
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signal_number, interrupt)
     try:
         forge = find_spec("gidgethub") is not None
         if forge:
             processes.start_forge()
         else:
-            say(f"skipping the example {PULL_REQUEST_EXAMPLE.name}, which requires the extra `github`")
+            say(f"skipping the example {PULL_REQUEST_EXAMPLE.name}, which requires the `github` extra")
         processes.install_kinds(CUSTOM_KIND_EXAMPLE.glob("*.py"))
         processes.start_server()
-        failed = _play(session, processes, workspace.subnet, forge=forge)
+        failed = _apply_examples(session, processes, workspace.subnet, forge=forge)
         if once:
             settle(session, POOL)
             print_resources(session)
@@ -118,8 +118,8 @@ def interrupt(_number: int, _frame: object) -> None:
     raise KeyboardInterrupt
 
 
-def _play(session: Session, processes: Processes, subnet: int, *, forge: bool) -> list[str]:
-    """Applies the examples in the order of their names; returns those that miss their expected state."""
+def _apply_examples(session: Session, processes: Processes, subnet: int, *, forge: bool) -> list[str]:
+    """Apply the examples in name order, and return the names of those that did not reach their expected state."""
     failed = []
     for path in [*sorted(EXAMPLES.glob("*.yaml")), *([PULL_REQUEST_EXAMPLE] if forge else []), CUSTOM_KIND_EXAMPLE]:
         manifests = load([str(path)])
@@ -139,7 +139,7 @@ def start_nodes(session: Session, processes: Processes, subnet: int) -> None:
 
 
 def _reaches_state(session: Session, manifest: Manifest) -> bool:
-    """Waits for the state that the file of an example expects, and prints the outcome."""
+    """Wait for an example to reach the state that its manifest expects, and print the outcome."""
     text = manifest.metadata.get("annotations", {}).get(EXPECT)
     if text is None:
         return True
@@ -156,8 +156,8 @@ def _reaches_state(session: Session, manifest: Manifest) -> bool:
 
 
 def _wait(session: Session, manifest: Manifest, expected: Expectation) -> dict[str, Any]:
-    """The resource in its expected state, or as it is after LIMIT_SECONDS. Raises Unreachable."""
-    end = time.monotonic() + LIMIT_SECONDS
+    """Return the resource once it is in the expected state, or as it is at the timeout. Raises Unreachable."""
+    deadline = time.monotonic() + LIMIT_SECONDS
     path = paths.item(Target(session.kind(manifest.kind), wire_of(manifest.name)), session.project)
     with open_progress(lines=False) as progress:
         while True:
@@ -165,23 +165,23 @@ def _wait(session: Session, manifest: Manifest, expected: Expectation) -> dict[s
                 item = session.client.get(path)
             except Unreachable:
                 session.client.close()
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise
             else:
-                if expected.met(item) or time.monotonic() > end:
+                if expected.met(item) or time.monotonic() > deadline:
                     return item
                 progress.update(title(item), _progress(session, item))
             time.sleep(POLL_SECONDS)
 
 
 def _progress(session: Session, item: dict[str, Any]) -> str:
-    """The state of a resource; of a bundle, that of its first job that is not ready."""
+    """Describe a resource's state. For a bundle, describe its first job that is not ready."""
     waiting = (ready(job).message for job in _jobs_of(session, item) if ready(job).status != "True")
     return next(filter(None, waiting), ready(item).message or "is being reconciled")
 
 
 def _outcome(session: Session, item: dict[str, Any]) -> tuple[str, str]:
-    """The state of an example in one word, and its details."""
+    """Return an example's one-word state and its details."""
     state = ready(item)
     if item["kind"] != "bundle":
         word, detail = OUTCOMES.get(state.reason, (state.reason, "{message}"))
@@ -191,41 +191,41 @@ def _outcome(session: Session, item: dict[str, Any]) -> tuple[str, str]:
         return "dormant", "until you start it"
     if state.status != "True":
         reasons = (condition(job, "Unschedulable").get("message") for job in jobs)
-        return "waits", next(filter(None, reasons), state.message)
+        return "waiting", next(filter(None, reasons), state.message)
     addresses = [(address, job["spec"]["role"]) for job in jobs if (address := _web_address(job))]
     if addresses:
-        return "runs", "  ".join(
+        return "running", "  ".join(
             f"{address} ({role})" if len(addresses) > 1 else address for address, role in addresses
         )
     crashes = sum(status(job).get("restarts", {}).get("failed", 0) for job in jobs)
     devices = sum(len(status(job).get("devices", ())) for job in jobs)
-    return "runs", f"after {crashes} crashes" if crashes else f"with {devices} devices" if devices else ""
+    return "running", f"after {crashes} crashes" if crashes else f"with {devices} devices" if devices else ""
 
 
 def _jobs_of(session: Session, item: dict[str, Any]) -> list[dict[str, Any]]:
-    """In the order of the manifest; none for a resource that is not a bundle."""
+    """Return a bundle's jobs in manifest order, or an empty list for other kinds."""
     if item["kind"] != "bundle":
         return []
-    found = fetch_all(
+    jobs = fetch_all(
         session, session.kind("job"), {"labelSelector": f"{BUNDLE_LABEL}={item['metadata']['name']}"}
     ).items
-    return sorted(found, key=lambda job: (job["spec"]["index"], job["spec"]["jobName"]))
+    return sorted(jobs, key=lambda job: (job["spec"]["index"], job["spec"]["jobName"]))
 
 
 def _web_address(job: dict[str, Any]) -> str:
-    """Of the first TCP port; empty without one."""
+    """Return the URL of the job's first TCP port, or an empty string if it has none."""
     ports = [port.partition("/")[0] for port in status(job).get("ports", ()) if port.endswith("/tcp")]
     return f"http://{status(job)['address']}:{ports[0]}/" if ports and status(job).get("address") else ""
 
 
 def settle(session: Session, pool: str) -> None:
-    """Waits until no reconcile is due, at most SETTLE_SECONDS, so that the table shows the effects of the last change.
+    """Wait up to SETTLE_SECONDS for pending reconciles to finish, so that the table reflects the last change.
 
-    A pool counts its nodes and jobs only now and then, so it is reconciled first.
+    A pool recounts its nodes and jobs only periodically, so it is reconciled explicitly first.
     """
     session.client.send("POST", f"{paths.item(Target(session.kind('pool'), pool), session.project)}/reconcile", {})
-    end = time.monotonic() + SETTLE_SECONDS
-    while time.monotonic() < end:
+    deadline = time.monotonic() + SETTLE_SECONDS
+    while time.monotonic() < deadline:
         rows = session.client.get(paths.QUEUE).get("items", [])
         if not any(row["claimed"] or instant(row["dueAt"]) <= time.time() for row in rows):
             return
@@ -251,7 +251,7 @@ def _print_suggestions(session: Session, address: str, listen: str, *, forge: bo
         ("kill -9 $(rmctl server status -o jsonpath={.pid})", "crash the server"),
     ]
     if forge:
-        commands.append(("rmctl describe pr acme/site#12", "read how a pull request was merged"))
+        commands.append(("rmctl describe pr acme/site#12", "see how a pull request was merged"))
     out()
     out("Try this in a second terminal, in the same directory:")
     out()
@@ -259,21 +259,21 @@ def _print_suggestions(session: Session, address: str, listen: str, *, forge: bo
     for line in lines([(command, f"# {purpose}") for command, purpose in commands]):
         out(f"  {line}")
     out()
-    out(f"Web page, for one visit (rmctl open prints another address): http://{listen}/ui?token={token}")
-    out("Following events. Ctrl-C stops everything.")
+    out(f"Web UI (single-use link; run rmctl open for another): http://{listen}/ui?token={token}")
+    out("Following events. Press Ctrl-C to stop everything.")
     out()
 
 
 def print_events(session: Session) -> None:
-    """Prints each event from here on, over restarts of the server, without repetitions of a resource's last event."""
+    """Follow new events across server restarts, skipping any that repeats its resource's previous event."""
     last: dict[str, tuple[str, str]] = {}
     for event in stream_events(session, None, after=newest_revision(session), report=False):
-        name, news = subject(event), (str(event.get("type")), str(event.get("message")))
-        if news[0] in CHRONICLE or last.get(name) == news:
+        name, content = subject(event), (str(event.get("type")), str(event.get("message")))
+        if content[0] in CHRONICLE or last.get(name) == content:
             continue
-        last[name] = news
-        cells = (name.ljust(EVENT_WIDTHS[0]), news[0].ljust(EVENT_WIDTHS[1]), news[1])
+        last[name] = content
+        cells = (name.ljust(EVENT_WIDTHS[0]), content[0].ljust(EVENT_WIDTHS[1]), content[1])
         text = "  ".join(map(safe, cells))
-        at = tint(time_of_day(event.get("lastAt")), DIM)
-        out(f"{at}  {tint(text, YELLOW) if event.get('severity') == 'Warning' else text}")
+        timestamp = tint(time_of_day(event.get("lastAt")), DIM)
+        out(f"{timestamp}  {tint(text, YELLOW) if event.get('severity') == 'Warning' else text}")
         sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""The demo's data directory and loopback subnet, neither of which two demos can share."""
+"""Claims a data directory and a loopback subnet for the demo, so that concurrent demos do not collide."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LOCK_NAME = "\0rmctl-demo"
 SUBNETS = range(10)
 HTTP_PORT = 7077
 PORTS = (8101, 8201, 8301)
-"""The host ports of the examples."""
+"""The host ports that the examples use."""
 
 
 class Workspace(NamedTuple):
@@ -35,14 +35,14 @@ def claim_workspace(folder: Path, subnets: range = SUBNETS) -> Iterator[Workspac
         subnet = _lock_subnet(lock, subnets)
         clear(folder)
         _check_ports(subnet)
-        # Demos that start together would all find the usual port free, so only the first one tries it.
+        # Demos that start concurrently would all see the default port as free, so only subnet 0 tries it.
         yield Workspace(subnet, f"127.0.0.1:{free_port(0 if subnet else HTTP_PORT)}")
 
 
 def check_unused(folder: Path) -> None:
-    """Raises CliError if a demo runs in the folder."""
+    """Raise CliError if a demo is running in the directory."""
     if _is_locked(folder / "lock"):
-        raise CliError(f"a demo already runs in {folder}", hint="stop it with Ctrl-C first")
+        raise CliError(f"a demo is already running in {folder}", hint="stop it with Ctrl-C first")
 
 
 def _lock_subnet(lock: socket.socket, subnets: range) -> int:
@@ -65,28 +65,28 @@ def _check_ports(subnet: int) -> None:
                     probe.bind((address, port))
                 except OSError as error:
                     raise CliError(
-                        f"{address}:{port}, on which the examples serve, cannot be used: {error.strerror}"
+                        f"cannot bind {address}:{port}, which the examples require: {error.strerror}"
                     ) from None
 
 
 def clear(folder: Path) -> None:
-    """Removes the files of an earlier demo, and first stops its jobs. Raises CliError if the folder has other files."""
+    """Stop an earlier demo's jobs and remove its files. Raises CliError if the directory is not a demo's."""
     from rmctl.agent.jobs.cleanup import stop_all
 
     if not folder.exists():
         try:
             folder.mkdir(mode=0o700, parents=True)
         except OSError as error:
-            raise BadEnvironment(f"--data {folder}: {error.strerror}; choose another folder") from None
+            raise BadEnvironment(f"--data {folder}: {error.strerror}; choose another directory") from None
         return
-    parts = {"lock", "state.db", "agents", "rmctl.sock", "agents.sock", "http-token", "tls", "runners"}
-    parts |= {"server.toml", "aws-credentials"}
+    demo_files = {"lock", "state.db", "agents", "rmctl.sock", "agents.sock", "http-token", "tls", "runners"}
+    demo_files |= {"server.toml", "aws-credentials"}
     if any(folder.iterdir()) and not (folder / "lock").exists():
-        raise CliError(f"{folder} is not the folder of a demo: choose another one with --data")
+        raise CliError(f"{folder} is not a demo directory; choose another one with --data")
     for agent in folder.glob("agents/*"):
         stop_all(agent)
     for path in folder.iterdir():
-        if path.name in parts or path.suffix in (".log", ".db-wal", ".db-shm") or path.name.startswith("state.db"):
+        if path.name in demo_files or path.suffix in (".log", ".db-wal", ".db-shm") or path.name.startswith("state.db"):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
@@ -104,7 +104,7 @@ def _is_locked(lock: Path) -> bool:
 
 
 def free_port(preferred: int) -> int:
-    """This port if it is free, else any."""
+    """Return `preferred` if it is free, otherwise any free port."""
     for port in (preferred, 0):
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

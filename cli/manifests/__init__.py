@@ -1,1 +1,1 @@
-"""Reads and checks manifests."""
+"""Manifest loading and validation."""

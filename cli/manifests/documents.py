@@ -1,4 +1,4 @@
-"""Manifests: the documents of `-f`, with the line and column of each field."""
+"""Loads the documents passed with `-f`, tracking the line and column of each field."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ FLAT_ONLY = ("bundleId", "state", "replicaCount")
 
 @dataclass(frozen=True)
 class Manifest:
-    """A resource in a file. `base` and `flat` map the paths of its fields to those in the file."""
+    """A resource loaded from a file. `base` and `flat` map its field paths to paths in the file."""
 
     document: Document
     source: str
@@ -50,12 +50,12 @@ class Manifest:
 
     @property
     def project(self) -> str:
-        """Empty if the document sets none."""
+        """The document's project, or an empty string if it sets none."""
         project = self.metadata.get("project") or self.metadata.get("namespace") or ""
         return project if isinstance(project, str) else ""
 
     def where(self, path: str) -> str:
-        """`FILE:LINE:COLUMN` of a field, or of the nearest enclosing field that exists."""
+        """Return the `FILE:LINE:COLUMN` of a field, or of its nearest ancestor that exists."""
         line, column = self.lines.at(self.parsed.position.find(self._in_file(path)).offset)
         return f"{safe(self.source)}:{line}:{column}"
 
@@ -66,27 +66,27 @@ class Manifest:
 
 
 def load(names: Sequence[str], *, recursive: bool = False) -> list[Manifest]:
-    """The documents of files and directories, in order. Files without a document are skipped.
+    """Load the documents from files and directories, in order. Files that contain no documents are skipped.
 
-    Raises BadManifest for the first invalid file, and if no file has a document.
+    Raises BadManifest for the first invalid file, or if no file contains a document.
     """
     if not names:
         raise BadManifest([Problem("", messages.NO_INPUT)])
-    found: list[Manifest] = []
+    manifests: list[Manifest] = []
     has_documents = False
     for source in sources(list(names), recursive=recursive):
         lines = Lines(source.text)
         for parsed in _read_documents(source, lines):
             has_documents = True
-            found += _resources(source, lines, parsed, parsed.value, "")
+            manifests += _resources(source, lines, parsed, parsed.value, "")
     if not has_documents:
         raise BadManifest([Problem(safe(STDIN if name == "-" else name), messages.EMPTY) for name in names])
-    _check_duplicates(found)
-    return found
+    _check_duplicates(manifests)
+    return manifests
 
 
 def located(causes: Iterable[Cause], manifests: Sequence[Manifest]) -> list[Problem]:
-    """The errors of a server, with their places in the files. A cause without a document belongs to the only one."""
+    """Attach file locations to server errors. A cause with no document index refers to the only document."""
     problems = []
     for cause in causes:
         index = cause.document if cause.document is not None else 0 if len(manifests) == 1 else None
@@ -99,7 +99,7 @@ def _read_documents(source: Source, lines: Lines) -> list[Parsed]:
     try:
         return _parse(source) if source.text.strip() else []
     except Malformed as error:
-        raise _bad(source, lines, error) from None
+        raise _syntax_error(source, lines, error) from None
 
 
 def _parse(source: Source) -> list[Parsed]:
@@ -111,23 +111,23 @@ def _parse(source: Source) -> list[Parsed]:
 
 
 def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: str) -> Iterator[Manifest]:
-    """The resources in a document: the items of a List, or a flat bundle converted to a manifest."""
+    """Yield the resources in a document, expanding a List and converting a flat bundle to a manifest."""
     if not isinstance(value, dict):
-        raise _bad(source, lines, Malformed(messages.TOP_LEVEL, parsed.position.find(base).offset, base))
+        raise _syntax_error(source, lines, Malformed(messages.TOP_LEVEL, parsed.position.find(base).offset, base))
     if value.get("kind") == "List":
         items = value.get("items")
         if not isinstance(items, list):
-            raise _bad_field(source, lines, parsed, step(base, "items"), messages.ITEMS)
+            raise _field_error(source, lines, parsed, step(base, "items"), messages.ITEMS)
         for index, item in enumerate(items):
             yield from _resources(source, lines, parsed, item, step(step(base, "items"), index))
         return
     flat = "kind" not in value and "bundleId" in value
     if "services" in value and not value.keys() & {"kind", "bundleId"}:
-        raise _bad_field(source, lines, parsed, step(base, "services"), messages.COMPOSE_FILE)
+        raise _field_error(source, lines, parsed, step(base, "services"), messages.COMPOSE_FILE)
     document = _convert_flat_bundle(source, lines, parsed, value, base) if flat else value
     size = len(json.dumps(document.get("spec"), separators=(",", ":"), ensure_ascii=False).encode())
     if size > MAX_SPEC_BYTES:
-        raise _bad_field(source, lines, parsed, step(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
+        raise _field_error(source, lines, parsed, step(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, source.name, lines, parsed, base, flat)
     try:
         insert_texts(document, source.name)
@@ -139,9 +139,9 @@ def _resources(source: Source, lines: Lines, parsed: Parsed, value: Any, base: s
 def _convert_flat_bundle(source: Source, lines: Lines, parsed: Parsed, value: Document, base: str) -> Document:
     """Convert a flat bundle, which has `bundleId` and no `kind`, `metadata` or `spec`."""
     if value.get("state", "live") != "live":
-        raise _bad_field(source, lines, parsed, step(base, "state"), messages.FLAT_STATE)
+        raise _field_error(source, lines, parsed, step(base, "state"), messages.FLAT_STATE)
     if "replicaCount" in value:
-        raise _bad_field(source, lines, parsed, step(base, "replicaCount"), messages.FLAT_REPLICA_COUNT)
+        raise _field_error(source, lines, parsed, step(base, "replicaCount"), messages.FLAT_REPLICA_COUNT)
     spec = {key: item for key, item in value.items() if key not in FLAT_ONLY and key != "apiVersion"}
     return {
         "apiVersion": value.get("apiVersion", API_VERSION),
@@ -161,10 +161,10 @@ def _check_duplicates(manifests: Sequence[Manifest]) -> None:
             raise BadManifest([Problem(manifest.where("metadata.name"), text)])
 
 
-def _bad_field(source: Source, lines: Lines, parsed: Parsed, path: str, message: str) -> BadManifest:
-    return _bad(source, lines, Malformed(message, parsed.position.find(path).offset))
+def _field_error(source: Source, lines: Lines, parsed: Parsed, path: str, message: str) -> BadManifest:
+    return _syntax_error(source, lines, Malformed(message, parsed.position.find(path).offset))
 
 
-def _bad(source: Source, lines: Lines, error: Malformed) -> BadManifest:
+def _syntax_error(source: Source, lines: Lines, error: Malformed) -> BadManifest:
     line, column = lines.at(error.offset)
     return BadManifest([Problem(f"{safe(source.name)}:{line}:{column}", error.text)])

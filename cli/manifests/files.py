@@ -1,4 +1,4 @@
-"""Reads the text of manifests from files, directories and stdin, up to a limit."""
+"""Reads manifest text from files, directories and stdin, with a size limit."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ TEXTS = {
 
 
 class Source(NamedTuple):
-    """A text and its name in messages."""
+    """A manifest's text, and the name used for it in messages."""
 
     name: str
     text: str
 
     @property
     def is_json(self) -> bool:
-        """Decided by the suffix of the name, else by the first characters."""
+        """Determined by the file extension or, failing that, by the first characters."""
         suffix = os.path.splitext(self.name)[1].lower()  # noqa: PTH122 - pathlib is slower
         if suffix in SUFFIXES:
             return suffix == ".json"
@@ -43,12 +43,12 @@ class Source(NamedTuple):
 
 
 def sources(names: list[str], *, recursive: bool = False) -> Iterator[Source]:
-    """The texts of all files, those of a directory in the order of their names. Raises BadManifest."""
+    """Yield the text of each file. A directory's files are read in name order. Raises BadManifest."""
     for name in names:
         if name == "-":
             yield _decode(STDIN, _read_stdin())
         elif "://" in name.split("/./")[0] and not Path(name).exists():
-            raise _bad(name, messages.REMOTE)
+            raise _file_error(name, messages.REMOTE)
         elif Path(name).is_dir():
             yield from _read_directory(Path(name), recursive)
         else:
@@ -56,34 +56,34 @@ def sources(names: list[str], *, recursive: bool = False) -> Iterator[Source]:
 
 
 def _read_directory(folder: Path, recursive: bool) -> Iterator[Source]:
-    """Without hidden files and folders: editors, git and macOS keep files there that are not manifests."""
-    found = sorted(folder.rglob("*") if recursive else folder.iterdir())
-    visible = (path for path in found if not any(part.startswith(".") for part in path.relative_to(folder).parts))
+    """Skip hidden files and directories, where editors, git and macOS store files that are not manifests."""
+    entries = sorted(folder.rglob("*") if recursive else folder.iterdir())
+    visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(folder).parts))
     files = [path for path in visible if path.suffix.lower() in SUFFIXES and path.is_file()]
     if not files:
-        raise _bad(str(folder), messages.DIRECTORY)
+        raise _file_error(str(folder), messages.DIRECTORY)
     for path in files:
         yield _decode(str(path), read_file(str(path)))
 
 
 def read_file(name: str) -> bytes:
-    """The content of a file, opened without blocking: a FIFO without a writer must not hang the command."""
+    """Read a file. It is opened in non-blocking mode so that a FIFO without a writer cannot hang the command."""
     try:
         descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
-        raise _bad(name, _reason(error)) from None
+        raise _file_error(name, _reason(error)) from None
     except ValueError as error:
-        raise _bad(name, messages.UNREADABLE.format(why=error)) from None
+        raise _file_error(name, messages.UNREADABLE.format(why=error)) from None
     try:
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISFIFO(mode) and not name.startswith(PIPE_FOLDERS):
-            raise _bad(name, messages.FIFO)
+            raise _file_error(name, messages.FIFO)
         if stat.S_ISSOCK(mode):
-            raise _bad(name, messages.SOCKET)
+            raise _file_error(name, messages.SOCKET)
         os.set_blocking(descriptor, True)
         return _read_limited(name, descriptor)
     except OSError as error:
-        raise _bad(name, _reason(error)) from None
+        raise _file_error(name, _reason(error)) from None
     finally:
         os.close(descriptor)
 
@@ -96,22 +96,22 @@ def _read_stdin() -> bytes:
 
 
 def _read_limited(name: str, descriptor: int) -> bytes:
-    parts: list[bytes] = []
+    chunks: list[bytes] = []
     size = 0
     while size <= MAX_BYTES:
-        part = os.read(descriptor, 65536)
-        if not part:
-            return b"".join(parts)
-        parts.append(part)
-        size += len(part)
-    raise _bad(name, messages.TOO_LARGE.format(limit=MAX_BYTES, mib=MAX_BYTES // 1024 // 1024))
+        chunk = os.read(descriptor, 65536)
+        if not chunk:
+            return b"".join(chunks)
+        chunks.append(chunk)
+        size += len(chunk)
+    raise _file_error(name, messages.TOO_LARGE.format(limit=MAX_BYTES, mib=MAX_BYTES // 1024 // 1024))
 
 
 def _decode(name: str, data: bytes) -> Source:
     try:
         text = decode(data)
     except NotUtf8 as error:
-        raise _bad(name, str(error)) from None
+        raise _file_error(name, str(error)) from None
     return Source(name, text)
 
 
@@ -119,5 +119,5 @@ def _reason(error: OSError) -> str:
     return TEXTS.get(error.errno or 0) or messages.UNREADABLE.format(why=(error.strerror or str(error)).lower())
 
 
-def _bad(name: str, message: str) -> BadManifest:
+def _file_error(name: str, message: str) -> BadManifest:
     return BadManifest([Problem(safe(name), message)])

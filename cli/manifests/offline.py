@@ -1,4 +1,4 @@
-"""`--dry-run=client`: validates documents without a server, with the checks that the server makes first."""
+"""`--dry-run=client`: validates documents without a server, using the server's own initial checks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.resources.validation import Invalid, parse
 
 
 def check(manifests: Sequence[Manifest]) -> list[dict[str, Any]]:
-    """An item for each document, in the form of a server response. Raises BadManifest with all errors."""
+    """Return one item per document, shaped like a server response. Raises BadManifest with all errors."""
     causes: list[Cause] = []
     hints: list[str] = []
     items = []
