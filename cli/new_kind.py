@@ -1,4 +1,4 @@
-"""`rmctl init resource-manager`: writes the definition of a custom kind, a test of it and a manifest."""
+"""`rmctl init resource-manager`: scaffolds a custom kind's definition, tests and example manifest."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rmctl.controllers.definitions.files.discovery import TAKEN
 from rmctl.resources.names import KIND
 
 DEFINITION = '''\
-"""The kind {kind}: keeps the text of a file as its spec says."""
+"""The {kind} kind: keeps a file's contents in sync with its spec."""
 
 from pathlib import Path
 
@@ -28,7 +28,7 @@ class {name}Spec(Spec):
 
 
 class {name}Status(Status):
-    """The observed state. Every field needs a default, which new resources start with."""
+    """The observed state. Every field needs a default, which is its initial value."""
 
     path: str = ""
     length: int = 0
@@ -37,11 +37,11 @@ class {name}Status(Status):
 
 @resource_manager("{kind}", spec={name}Spec, status={name}Status, watch=lambda resource: [resource.spec.path])
 def reconcile(ctx: Context, resource: Resource[{name}Spec, {name}Status]) -> Result:
-    """Called whenever something may have changed: compare, take at most one step, return the status."""
+    """Called whenever something may have changed: compares, takes at most one step, and returns the status."""
     file, text = Path(resource.spec.path), resource.spec.text
     path, writes = resource.status.path, resource.status.writes
 
-    def as_asked() -> str | None:
+    def observe_file() -> str | None:
         return str(file) if file.is_file() and file.read_bytes() == text.encode() else None
 
     def write() -> str | Rejected:
@@ -50,27 +50,27 @@ def reconcile(ctx: Context, resource: Resource[{name}Spec, {name}Status]) -> Res
         file.write_bytes(text.encode())
         return str(file)
 
-    if not ctx.effects.open:  # else the outcome of a write is not known yet
+    if not ctx.effects.open:  # otherwise the outcome of a write is still unknown
         if path and (resource.deleting or path != str(file)):
             Path(path).unlink(missing_ok=True)
         if resource.deleting:
             return ctx.settled(finalizers=[])
         if path != str(file):  # store the path first, so that the file can always be deleted
             return ctx.requeue({name}Status(path=str(file), writes=writes), finalizers=[FINALIZER])
-        if as_asked():
+        if observe_file():
             status = {name}Status(path=path, length=len(text), writes=writes)
             return ctx.settled(status, conditions=[condition_true("Ready", "Written", f"{{file}} is up to date")])
     ctx.effects.ensure(
         key=f"write:{{writes + 1}}",  # each write needs a new key: a key is applied only once
         kind="write-file",
         request={{}},  # the text is read from the spec when the effect is applied
-        observe=as_asked,
+        observe=observe_file,
         apply=write,
     )
     return ctx.requeue({name}Status(path=path, writes=writes + 1))
 '''
 TEST = '''\
-"""Tests of the kind {kind}."""
+"""Tests for the {kind} kind."""
 
 from pathlib import Path
 
@@ -148,29 +148,29 @@ kind: {kind}
 metadata:
   name: one
 spec:
-  path: {folder}/one.txt
+  path: {root}/one.txt
   text: hello
 """
 
 
 def write(folder: Path, kind: str) -> int:
-    """Write the three files below a folder. Raises UsageProblem if one exists."""
+    """Write the three files under a directory. Raises UsageProblem if any of them already exists."""
     if not KIND.fullmatch(kind):
         raise UsageProblem(f'resource-manager "{kind}": must match {KIND.pattern}')
     if find_kind(kind) is not None or kind in TAKEN:
         raise UsageProblem(f"resource-manager {kind}: the name is reserved")
-    words = {"kind": kind, "name": "".join(part.title() for part in kind.split("-")), "folder": str(folder)}
+    substitutions = {"kind": kind, "name": "".join(part.title() for part in kind.split("-")), "root": str(folder)}
     files = {
         folder / ".rm" / "resource-managers" / f"{kind}.resource_manager.py": DEFINITION,
         folder / "tests" / f"test_{kind.replace('-', '_')}.py": TEST,
         folder / f"{kind}.yaml": MANIFEST,
     }
-    there = [path for path in files if path.exists()]
-    if there:
-        raise UsageProblem(f"{there[0].relative_to(folder)}: already exists")
+    existing = [path for path in files if path.exists()]
+    if existing:
+        raise UsageProblem(f"{existing[0].relative_to(folder)}: already exists")
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text.format(**words), encoding="utf-8")
+        path.write_text(text.format(**substitutions), encoding="utf-8")
         out(str(path.relative_to(folder)))
-    say(f"Next: start `rmctl server` in this folder, then run `rmctl apply -f {kind}.yaml --wait`")
+    say(f"Next: start `rmctl server` in this directory, then run `rmctl apply -f {kind}.yaml --wait`")
     return 0

@@ -1,4 +1,4 @@
-"""Prints an error: its lines and a hint on stderr, and a Status object on stdout with `-o json`."""
+"""Error reporting: the message and hint go to stderr, and with `-o json` a Status object goes to stdout."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from rmctl.resources.names import wire_of
 MAX_LINES = 20
 
 
-def report(error: CliError, words: Sequence[str]) -> None:
-    """`words` are the command line, which may contain `-o json`."""
-    restore_keys(error, (key for word in words for key in (word, word.partition("/")[2])))
-    if wants_json(words):
+def report(error: CliError, args: Sequence[str]) -> None:
+    """Print an error. `args` is the command line, which is checked for `-o json`."""
+    restore_keys(error, (key for word in args for key in (word, word.partition("/")[2])))
+    if wants_json(args):
         emit_json(error.document())
     lines = list(error.lines())
     for line in lines[:MAX_LINES]:
@@ -27,18 +27,18 @@ def report(error: CliError, words: Sequence[str]) -> None:
 
 
 def restore_keys(error: CliError, keys: Iterable[str]) -> None:
-    """The server knows a custom resource by a digest of its key. Put the keys back into its message."""
+    """Replace key digests in an error message with the keys. The server knows custom resources only by digest."""
     for key in keys:
         if key and key.isprintable():
             error.message = error.message.replace(wire_of(key), key)
 
 
-def wants_json(words: Sequence[str]) -> bool:
-    """Whether the command line asks for JSON, in any spelling of `-o json`."""
-    before = list(words[: words.index("--")] if "--" in words else words)
-    for index, word in enumerate(before):
+def wants_json(args: Sequence[str]) -> bool:
+    """Return True if the command line contains any spelling of `-o json`."""
+    options = list(args[: args.index("--")] if "--" in args else args)
+    for index, word in enumerate(options):
         if word in ("-ojson", "-o=json", "--output=json"):
             return True
-        if word in ("-o", "--output") and before[index + 1 : index + 2] == ["json"]:
+        if word in ("-o", "--output") and options[index + 1 : index + 2] == ["json"]:
             return True
     return False

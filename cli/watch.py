@@ -1,4 +1,4 @@
-"""`get -w`: the table first, then a line for each change, until Ctrl-C."""
+"""`get -w`: prints the initial table, then one line per change until Ctrl-C."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from rmctl.cli.views.summary import Layout
 from rmctl.cli.views.wire import name, project_and_name
 
 Printed = dict[tuple[str, ...], tuple[str, ...]]
-"""The last row of each resource, as of a fixed moment."""
+"""The last row printed for each resource, rendered at a fixed time so that rows can be compared."""
 
 
 class Columns:
-    """Rows under one header. A column is as wide as its widest cell so far, from the first table on."""
+    """Prints rows under a single header. Each column is as wide as its widest cell so far."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._first: list[tuple[str, ...]] = [layout.header] if layout.headers else []
+        self._initial_rows: list[tuple[str, ...]] = [layout.header] if layout.headers else []
         self._widths = [len(name) for name in layout.header[:-1]]
-        self._settled = False
+        self._flushed = False
 
     def add(self, row: tuple[str, ...]) -> None:
         self._widths = [max(width, len(safe(cell))) for width, cell in zip(self._widths, row, strict=False)]
-        if self._settled:
+        if self._flushed:
             self._print(row)
         else:
-            self._first.append(row)
+            self._initial_rows.append(row)
 
     def settle(self) -> None:
-        """Prints the header and the first table. Later rows are printed as they are added."""
-        if not self._settled:
-            self._settled = True
-            for row in self._first:
+        """Print the header and the initial rows. Later rows are printed as they are added."""
+        if not self._flushed:
+            self._flushed = True
+            for row in self._initial_rows:
                 self._print(row)
 
     def _print(self, row: tuple[str, ...]) -> None:
@@ -50,48 +50,48 @@ class Columns:
 
 def watch_resources(
     session: Session,
-    wanted: Sequence[Target],
+    targets: Sequence[Target],
     query: Mapping[str, str],
-    form: str,
+    output_format: str,
     layout: Layout,
     *,
     problems: bool,
     finished: bool,
 ) -> int:
-    """Runs until it is interrupted. Without `finished`, the first table leaves out what was over before."""
-    if form not in ("", "wide", "json", "name"):
-        raise UsageProblem(f"-w supports -o json, name and wide, not {form.partition('=')[0]}")
-    names = {target.name for target in wanted if target.name}
-    kinds = {target.kind.name: target.kind for target in wanted}
+    """Watch until interrupted. Unless `finished` is set, the initial table omits resources that already finished."""
+    if output_format not in ("", "wide", "json", "name"):
+        raise UsageProblem(f"-w supports -o json, name and wide, not {output_format.partition('=')[0]}")
+    names = {target.name for target in targets if target.name}
+    kinds = {target.kind.name: target.kind for target in targets}
     unsynced = set(kinds)
-    tables = form in ("", "wide")
-    if form == "wide":
+    tables = output_format in ("", "wide")
+    if output_format == "wide":
         query = {**query, "includeObject": "Object"}
     columns = Columns(layout)
     printed: Printed = {}
 
-    def is_left_out(change: Change) -> bool:
-        was_over = change.type == "LISTED" and change.summary.is_finished and not finished
-        others = bool(names) and name(change.document) not in names
-        return was_over or others or (problems and not change.summary.is_problem)
+    def is_hidden(change: Change) -> bool:
+        already_finished = change.type == "LISTED" and change.summary.is_finished and not finished
+        is_unrequested = bool(names) and name(change.document) not in names
+        return already_finished or is_unrequested or (problems and not change.summary.is_problem)
 
-    topics = [Topic(kind, query, wanted[0].project, tables=tables) for kind in kinds.values()]
+    topics = [Topic(kind, query, targets[0].project, tables=tables) for kind in kinds.values()]
     for change in watch_all(session, topics, Deadline(None)):
         if change.type == "SYNCED":
             unsynced.discard(change.kind)
             if not unsynced and tables:
                 columns.settle()
-        elif is_left_out(change):
+        elif is_hidden(change):
             continue
         elif tables:
             _add_row(change, session.now(), columns, printed, layout)
         else:
-            _print_document(change, form)
+            _print_document(change, output_format)
     return 0
 
 
-def _print_document(change: Change, form: str) -> None:
-    if form == "json":
+def _print_document(change: Change, output_format: str) -> None:
+    if output_format == "json":
         emit_json(change.document, compact=True)
     else:
         out(label(change.document))
@@ -99,7 +99,7 @@ def _print_document(change: Change, form: str) -> None:
 
 
 def _add_row(change: Change, now: float, columns: Columns, printed: Printed, layout: Layout) -> None:
-    """Skips a row that differs from the last one of its resource only in age."""
+    """Add a row, unless it differs from the resource's previous row only in age."""
     summary = change.summary
     if change.type == "DELETED":
         summary = summary._replace(ready="-", reason="Deleted", detail="")

@@ -81,9 +81,9 @@ def users(context: typer.Context) -> int:
     if not response["items"]:
         say("no users; add one with `rmctl config token NAME --role ROLE`")
         return 0
-    world = World(session.now())
+    clock = World(session.now())
     rows = [
-        (user["name"], user["role"], user["shows"], world.age(user["createdAt"]), user.get("expiresAt", "-"))
+        (user["name"], user["role"], user["shows"], clock.age(user["createdAt"]), user.get("expiresAt", "-"))
         for user in response["items"]
     ]
     table: list[tuple[str, ...]] = [("NAME", "ROLE", "CREDENTIAL", "AGE", "EXPIRES"), *rows]

@@ -133,7 +133,7 @@ def _runs(session: Session, document: Document) -> list[Document]:
 
 def _print_resource(session: Session, target: Target, summary: Summary, report: Document, *, effective: bool) -> None:
     """Print a resource. Kind-specific content comes from the server; older servers omit facts and details."""
-    document, world = summary.document, World(session.now())
+    document, clock = summary.document, World(session.now())
     meta, details = metadata(document), report.get("details", ())
     generation = f"{meta.get('generation', 0)}, observed {status(document).get('observedGeneration', 0)}"
     out(safe(first_line(summary)))
@@ -141,19 +141,19 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     out_lines(grid(_pairs(report.get("facts") or summary.facts) or [("Generation", generation)]))
     _section("Labels", [safe(f"{key}={value}") for key, value in sorted((meta.get("labels") or {}).items())])
     _print_sections(session, [section for section in details if section["id"] != "children"])
-    _section("Conditions", lines([_condition_cells(condition, world) for condition in conditions(document)]))
-    _section("Effects", lines([effect_cells(effect, world) for effect in _effects(session, document)[:MAX_EFFECTS]]))
-    _section("Runs", lines([run_cells(run, world) for run in _runs(session, document)]))
+    _section("Conditions", lines([_condition_cells(condition, clock) for condition in conditions(document)]))
+    _section("Effects", lines([effect_cells(effect, clock) for effect in _effects(session, document)[:MAX_EFFECTS]]))
+    _section("Runs", lines([run_cells(run, clock) for run in _runs(session, document)]))
     for owner in meta.get("ownerReferences") or ():
         out(safe(f"Owner       {owner.get('kind')}/{owner.get('name')}"))
-    if finalizers := _finalizer_rows(document, world):
+    if finalizers := _finalizer_rows(document, clock):
         _section("Waiting for", lines(finalizers))
     else:
         _print_sections(session, [section for section in details if section["id"] == "children"])
         if meta.get("finalizers"):
             out(safe(f"Finalizers  {', '.join(meta['finalizers'])}"))
     recent = [event for event in events_of(session, target, 2 * MAX_EVENTS) if event.get("type") not in CHRONICLE]
-    _section("Events (newest first)", event_lines(recent[:MAX_EVENTS], world))
+    _section("Events (newest first)", event_lines(recent[:MAX_EVENTS], clock))
     if effective:
         from rmctl.cli.effective import effective_lines
 
@@ -172,8 +172,8 @@ def _pairs(facts: Iterable[Document]) -> list[tuple[str, str]]:
     return pairs
 
 
-def _condition_cells(condition: Document, world: World) -> tuple[str, ...]:
-    age = world.since(condition.get("lastTransitionTime"))
+def _condition_cells(condition: Document, clock: World) -> tuple[str, ...]:
+    age = clock.since(condition.get("lastTransitionTime"))
     state = (str(condition.get(key) or "") for key in ("type", "status", "reason"))
     return (*state, "-" if age is None else format_duration(int(age)), shortened(str(condition.get("message") or "")))
 
@@ -201,9 +201,9 @@ def _print_steps(session: Session, steps: Iterable[str]) -> None:
         out(safe(f"{'      ' if index else 'Next: '}{session.scope_commands(step)}"))
 
 
-def _finalizer_rows(document: Document, world: World) -> list[tuple[str, ...]]:
+def _finalizer_rows(document: Document, clock: World) -> list[tuple[str, ...]]:
     """Return (finalizer, owner, time since deletion, condition) rows if the resource is being deleted."""
-    age = world.since(metadata(document).get("deletionTimestamp"))
+    age = clock.since(metadata(document).get("deletionTimestamp"))
     if age is None:
         return []
     finalizers = ((str(name), KEEPERS.get(name, UNKNOWN_KEEPER)) for name in metadata(document).get("finalizers") or ())

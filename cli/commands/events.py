@@ -67,8 +67,8 @@ def events(
 def _print_new_events(session: Session, target: Target | None, limit: int, project: str) -> int:
     """Print the latest `limit` events, oldest first, then follow new and repeated events until interrupted."""
     for event in stream_events(session, target, limit=limit, project=project):
-        world, projects = World(session.now()), project == ALL_PROJECTS
-        out_lines(event_lines([event], world, whose=target is None, projects=projects, least=WIDTHS))
+        clock, projects = World(session.now()), project == ALL_PROJECTS
+        out_lines(event_lines([event], clock, whose=target is None, projects=projects, least=WIDTHS))
         sys.stdout.flush()
     return 0
 
@@ -129,29 +129,29 @@ def _query(session: Session, target: Target | None, limit: int, project: str = "
 
 
 def event_lines(
-    events: Sequence[Event], world: World, *, whose: bool = False, projects: bool = False, least: Sequence[int] = ()
+    events: Sequence[Event], clock: World, *, whose: bool = False, projects: bool = False, least: Sequence[int] = ()
 ) -> list[str]:
     """Format events as rows of age, severity, type and count, optional project and resource, and message."""
-    rows = [_cells(event, world, show_resource=whose) for event in events]
+    rows = [_cells(event, clock, show_resource=whose) for event in events]
     if projects:
         rows = [(*row[:3], str(event.get("project") or "-"), *row[3:]) for event, row in zip(events, rows, strict=True)]
     return lines(rows, least=least)
 
 
-def _cells(event: Event, world: World, *, show_resource: bool) -> tuple[str, ...]:
-    leading = (world.age(event.get("lastAt")), str(event.get("severity", "Normal")))
+def _cells(event: Event, clock: World, *, show_resource: bool) -> tuple[str, ...]:
+    leading = (clock.age(event.get("lastAt")), str(event.get("severity", "Normal")))
     resource = (subject(event),) if show_resource else ()
     return (
         *leading,
-        f"{event.get('type', '')}{_repetitions(event, world)}",
+        f"{event.get('type', '')}{_repetitions(event, clock)}",
         *resource,
         shortened(str(event.get("message", ""))),
     )
 
 
-def _repetitions(event: Event, world: World) -> str:
+def _repetitions(event: Event, clock: World) -> str:
     count = integer(event.get("count"))
     if count < 2:
         return ""
-    first = world.since(event.get("firstAt"))
+    first = clock.since(event.get("firstAt"))
     return f" (×{count}, first {format_duration(int(first))} ago)" if first is not None else f" (×{count})"

@@ -60,10 +60,10 @@ def show_records(session: Session, args: Sequence[str], output_format: str, *, a
     return 0
 
 
-def effect_cells(effect: dict[str, Any], world: World) -> tuple[str, ...]:
+def effect_cells(effect: dict[str, Any], clock: World) -> tuple[str, ...]:
     """Return an effect's row for `describe`: kind, state, start time, duration, key and error."""
     started = effect.get("startedAt") or effect.get("createdAt")
-    since_start, since_end = world.since(started), world.since(effect.get("completedAt"))
+    since_start, since_end = clock.since(started), clock.since(effect.get("completedAt"))
     duration = "-"
     if since_start is not None and since_end is not None:
         duration = format_duration(round(since_start - since_end, 3))
@@ -78,14 +78,14 @@ def effect_cells(effect: dict[str, Any], world: World) -> tuple[str, ...]:
     )
 
 
-def _effect_rows(records: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
+def _effect_rows(records: Sequence[dict[str, Any]], clock: World) -> list[tuple[str, ...]]:
     rows = [
         (
             _owner(effect.get("owner") or effect),
             str(effect.get("kind") if "owner" in effect else effect.get("effect", effect.get("kind", ""))),
             str(effect.get("state", "")),
             str(effect.get("attempts", "")),
-            world.age(effect.get("createdAt")),
+            clock.age(effect.get("createdAt")),
             str(effect.get("target") or "-"),
             str(effect.get("key", "")),
             shortened(str(effect.get("error") or "-")),
@@ -95,21 +95,21 @@ def _effect_rows(records: Sequence[dict[str, Any]], world: World) -> list[tuple[
     return [("OWNER", "EFFECT", "STATE", "ATTEMPTS", "AGE", "TARGET", "KEY", "ERROR"), *rows]
 
 
-def run_cells(run: dict[str, Any], world: World) -> tuple[str, ...]:
+def run_cells(run: dict[str, Any], clock: World) -> tuple[str, ...]:
     """Return a run's row for `describe`: workflow, state, age, completed steps, key, and wait reason or error."""
     steps = run.get("steps") or []
     done = sum(step.get("state") == "done" for step in steps)
     note = f"waiting for {run['waitsFor']}" if run.get("waitsFor") else str(run.get("error") or "")
-    age = world.age(run.get("createdAt"))
+    age = clock.age(run.get("createdAt"))
     return (str(run.get("workflow")), str(run.get("state")), age, f"{done} steps done", str(run.get("key")), note)
 
 
-def _run_rows(records: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
+def _run_rows(records: Sequence[dict[str, Any]], clock: World) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [
         ("OWNER", "RUN", "WORKFLOW", "STATE", "ATTEMPT", "AGE", "DONE", "WAITING FOR", "ERROR")
     ]
     for run in records:
-        workflow, state, age, done, *_ = run_cells(run, world)
+        workflow, state, age, done, *_ = run_cells(run, clock)
         waiting_for, error = str(run.get("waitsFor") or "-"), str(run.get("error") or "-")
         attempt = str(run.get("attempt", ""))
         rows.append(
@@ -118,10 +118,10 @@ def _run_rows(records: Sequence[dict[str, Any]], world: World) -> list[tuple[str
     return rows
 
 
-def _queue_rows(entries: Sequence[dict[str, Any]], world: World) -> list[tuple[str, ...]]:
+def _queue_rows(entries: Sequence[dict[str, Any]], clock: World) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = [("KEY", "DUE", "ATTEMPTS", "CLAIMED", "ERROR")]
     for entry in entries:
-        due = world.since(entry.get("dueAt") or entry.get("availableAt"))
+        due = clock.since(entry.get("dueAt") or entry.get("availableAt"))
         when = "-" if due is None else "now" if due >= 0 else f"in {format_age(-due)}"
         claimed = str(entry.get("claimedBy") or ("yes" if entry.get("claimed") else "-"))
         error = str(entry.get("lastError") or entry.get("error") or "-")

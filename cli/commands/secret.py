@@ -62,8 +62,8 @@ def list_(context: typer.Context) -> int:
     if not entries:
         say(f"no secrets in project {session.project}")
         return 0
-    world = World(session.now())
-    out_lines(lines([HEADER, *(_cells(entry, world) for entry in entries)]))
+    clock = World(session.now())
+    out_lines(lines([HEADER, *(_cells(entry, clock) for entry in entries)]))
     return 0
 
 
@@ -116,7 +116,7 @@ def _decode(data: bytes) -> str:
         raise BadManifest([Problem("stdin", f"invalid UTF-8 at byte {error.start}")]) from None
 
 
-def _cells(entry: dict[str, Any], world: World) -> tuple[str, ...]:
+def _cells(entry: dict[str, Any], clock: World) -> tuple[str, ...]:
     used_by = abridged(entry.get("usedBy") or (), MAX_NAMED_USERS)
     digest = "value missing" if entry.get("missing") else str(entry.get("digest", ""))
-    return (str(entry.get("name")), str(entry.get("key")), digest, world.age(entry.get("setAt")), used_by or "-")
+    return (str(entry.get("name")), str(entry.get("key")), digest, clock.age(entry.get("setAt")), used_by or "-")

@@ -103,11 +103,11 @@ def list_servers(session: Session, names: list[str], output_format: str, *, head
     elif output_format not in ("", "wide"):
         emit(listed(members), output_format)
     else:
-        world = World(session.now())
+        clock = World(session.now())
         rows = [("NAME", "STATE", "NODES", "AGE", "HEARTBEAT", "VERSION", "ADDRESS")] if headers else []
         for member in members:
             age, heartbeat_age = (
-                format_age(max(world.since(member[key]) or 0, 0)) for key in ("startedAt", "renewedAt")
+                format_age(max(clock.since(member[key]) or 0, 0)) for key in ("startedAt", "renewedAt")
             )
             rows.append(
                 (

@@ -1,4 +1,4 @@
-"""Reads the files that manifests name with `from`, so that the server gets their texts."""
+"""Inlines the files that manifests reference with `from`, so that the server receives their contents."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from rmctl.resources.documents.text import step
 
 KIB = 1024
 LARGEST = 256 * KIB
-"""For one file. The server has a limit for all of them."""
+"""The per-file limit. The server enforces the limit on the total."""
 
 
 class BadFile(Exception):
-    """A file that cannot be sent. `field` is the one that names it."""
+    """A referenced file cannot be sent. `field` is the path of the field that references it."""
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field}: {problem}")
@@ -25,21 +25,21 @@ class BadFile(Exception):
 
 
 def insert_texts(document: Document, source: str) -> None:
-    """Put the text of each file in place of its `from`. `source` is the name of the manifest. Raises BadFile."""
+    """Replace each `from` with the contents of its file. `source` is the manifest's path. Raises BadFile."""
     folder = Path() if source == STDIN else Path(source).parent
     for path, files in _all_files(document.get("spec")):
-        for name, given in files.items():
-            if isinstance(given, dict) and "from" in given:
+        for name, entry in files.items():
+            if isinstance(entry, dict) and "from" in entry:
                 field = step(path, name)
-                if "text" in given:
+                if "text" in entry:
                     raise BadFile(field, "has both text and from; remove one of them")
-                text = _read(folder, given["from"], f"{field}.from")
-                rest = {key: value for key, value in given.items() if key != "from"}
+                text = _read(folder, entry["from"], f"{field}.from")
+                rest = {key: value for key, value in entry.items() if key != "from"}
                 files[name] = {"text": text, **rest} if rest else text
 
 
 def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-    """The field `files` of a template, or of each job of a bundle, with its path."""
+    """Yield the path and value of `files`, for a template or for each job of a bundle."""
     if not isinstance(spec, dict):
         return
     jobs = spec.get("jobs")
@@ -52,20 +52,20 @@ def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any]]]:
 
 def _read(folder: Path, name: Any, field: str) -> str:
     if not isinstance(name, str) or not name or "\0" in name:
-        raise BadFile(field, "expected the path of a file")
+        raise BadFile(field, "expected a file path")
     path = folder / name
     if not path.resolve().is_relative_to(folder.resolve()):
-        raise BadFile(field, f'"{name}" is outside of the folder of the manifest')
+        raise BadFile(field, f'"{name}" is outside the manifest directory')
     try:
         data = read_file(str(path))
     except BadManifest as error:
         raise BadFile(field, f'"{name}": {error.problems[0].message}') from None
     if len(data) > LARGEST:
         size = -(-len(data) // KIB)
-        raise BadFile(field, f'"{name}": {size} KiB, at most 64 KiB in a bundle (256 KiB in a template)')
+        raise BadFile(field, f'"{name}" is {size} KiB; the limit is 64 KiB in a bundle (256 KiB in a template)')
     if b"\0" in data:
-        raise BadFile(field, f'"{name}" is not text: it contains a null character')
+        raise BadFile(field, f'"{name}" is not a text file: it contains a NUL byte')
     try:
         return data.decode()
     except UnicodeDecodeError as error:
-        raise BadFile(field, f'"{name}" is not text: it is not UTF-8 at byte {error.start}') from None
+        raise BadFile(field, f'"{name}" is not a text file: invalid UTF-8 at byte {error.start}') from None

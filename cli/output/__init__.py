@@ -1,1 +1,1 @@
-"""Output: text that is safe to print, tables, documents for programs, and drawing on a terminal."""
+"""Output: terminal-safe text, tables, machine-readable formats, and interactive rendering."""

@@ -1,4 +1,4 @@
-"""Durations as people write them in flags."""
+"""Parses the durations that flags accept."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ LONGEST_SECONDS = 366 * 86400
 
 
 def seconds(text: str, option: str) -> float:
-    """`90s`, `10m`, `1h30m` in seconds. Raises UsageProblem for any other text, for zero and for more than a year."""
-    found = PART.findall(text)
-    total = sum(float(number) * SECONDS[unit] for number, unit in found)
-    if "".join(number + unit for number, unit in found) != text or not 0 < total <= LONGEST_SECONDS:
+    """Parse `90s`, `10m` or `1h30m` into seconds. Raises UsageProblem if it is malformed, zero, or over a year."""
+    parts = PART.findall(text)
+    total = sum(float(number) * SECONDS[unit] for number, unit in parts)
+    if "".join(number + unit for number, unit in parts) != text or not 0 < total <= LONGEST_SECONDS:
         raise UsageProblem(messages.DURATION.format(option=option, text=text))
     return total

@@ -1,4 +1,4 @@
-"""Documents for programs: JSON, YAML, names and JSONPath, of one document or of a List."""
+"""Machine-readable output of a document or List: JSON, YAML, names and JSONPath."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ FORMATS = ("json", "yaml", "name", "jsonpath")
 
 
 def listed(documents: Sequence[Document], *, revision: str = "") -> Document:
-    """Several documents as one List."""
+    """Wrap documents in a List."""
     return {"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": revision}, "items": list(documents)}
 
 
 def label(document: Document) -> str:
-    """`kind/name` of a document in wire form."""
+    """Return the `kind/name` of a wire document."""
     metadata = document.get("metadata", {})
     return safe(shown(str(document.get("kind", "")), str(metadata.get("key") or metadata.get("name", ""))))
 
 
-def emit(document: Document, form: str) -> None:
-    """Prints a document, or a List, in one of FORMATS."""
-    if form == "json":
+def emit(document: Document, output_format: str) -> None:
+    """Print a document or List in one of FORMATS."""
+    if output_format == "json":
         emit_json(document)
-    elif form == "yaml":
+    elif output_format == "yaml":
         emit_yaml(document)
-    elif form == "name":
+    elif output_format == "name":
         for item in document["items"] if document.get("kind") == "List" else [document]:
             out(label(item))
     else:
         from rmctl.cli.output.jsonpath import evaluate
 
-        text = evaluate(form.partition("=")[2], document)
+        text = evaluate(output_format.partition("=")[2], document)
         sys.stdout.write(text if text.endswith("\n") else text + "\n")
 
 
-def emit_all(documents: Sequence[Document], form: str) -> None:
-    """Prints a single document as it is, and any other number as a List."""
-    emit(documents[0] if len(documents) == 1 else listed(documents), form)
+def emit_all(documents: Sequence[Document], output_format: str) -> None:
+    """Print a single document as is, and zero or several documents as a List."""
+    emit(documents[0] if len(documents) == 1 else listed(documents), output_format)
 
 
 def emit_json(document: Any, *, compact: bool = False) -> None:
-    """Indented, or on one line."""
+    """Print indented JSON, or a single line if `compact`."""
     use_utf8()
     text = json.dumps(document, ensure_ascii=False, indent=None if compact else 2)
     out(safe_json(text))
@@ -63,12 +63,12 @@ def emit_yaml(document: Document) -> None:
 
 
 def dump_yaml(document: Document, represent_text: Callable[[Any, str], Any], *, allow_unicode: bool = True) -> str:
-    """`represent_text` chooses the style of each string."""
+    """Serialize a document as YAML. `represent_text` chooses the style of each string."""
     from ruamel.yaml import YAML
     from ruamel.yaml.representer import RoundTripRepresenter
 
     class Representer(RoundTripRepresenter):
-        """A class of its own, since representers are added to the whole class."""
+        """A private subclass, because `add_representer` modifies the whole class."""
 
     Representer.add_representer(str, represent_text)
     yaml = YAML(typ="rt", pure=True)
@@ -81,7 +81,7 @@ def dump_yaml(document: Document, represent_text: Callable[[Any, str], Any], *, 
 
 
 def has_lines(text: str) -> bool:
-    """Whether YAML can show the text as a block of lines."""
+    """Return True if the string can be written as a YAML literal block."""
     return "\n" in text and all(line.replace("\t", " ").isprintable() for line in text.split("\n"))
 
 

@@ -1,4 +1,4 @@
-"""JSONPath in the dialect of kubectl: text around `{…}`, `.a.b` without a `$`, `{range …}…{end}`, quoted text."""
+"""kubectl's JSONPath dialect: literal text around `{…}`, paths without `$`, `{range …}…{end}`, quoted strings."""
 
 from __future__ import annotations
 
@@ -17,69 +17,69 @@ ESCAPED_LETTERS = {"n": "\n", "t": "\t", "r": "\r"}
 
 
 def evaluate(expression: str, document: Any) -> str:
-    """The text of an expression for a document, in which missing values are empty. Raises UsageProblem."""
+    """Render an expression against a document. Missing values render as empty strings. Raises UsageProblem."""
     template = expression if "{" in expression else "{" + expression + "}"
-    pieces = [(found[1], found[2], found[3], found.start()) for found in PIECE.finditer(template)]
+    pieces = [(match[1], match[2], match[3], match.start()) for match in PIECE.finditer(template)]
     text, rest = _render(pieces, 0, document, document, nested=False)
     if rest != len(pieces):
-        raise _problem("{end} without {range}")
+        raise _usage_error("{end} without {range}")
     return text
 
 
 def values(path: str, document: Any) -> list[Any]:
-    """All values at a path. Raises UsageProblem."""
+    """Return all the values at a path. Raises UsageProblem."""
     from jsonpath_rfc9535 import JSONPathError, find
 
     query = _standard_query(path)
     try:
         return find(query, document).values()
     except JSONPathError as error:
-        raise _problem(f"{path}: {' '.join(str(error).split())}") from None
+        raise _usage_error(f"{path}: {' '.join(str(error).split())}") from None
 
 
 def shown(value: Any) -> str:
-    """Strings without quotes, any other value as JSON."""
+    """Format a string without quotes, and any other value as JSON."""
     return safe(value) if isinstance(value, str) else json.dumps(value, ensure_ascii=True)
 
 
 Pieces = list[tuple[str | None, str | None, str | None, int]]
 
 
-def _render(pieces: Pieces, at: int, root: Any, current: Any, *, nested: bool) -> tuple[str, int]:
+def _render(pieces: Pieces, index: int, root: Any, current: Any, *, nested: bool) -> tuple[str, int]:
     text = ""
-    while at < len(pieces):
-        inside, literal, stray, _ = pieces[at]
+    while index < len(pieces):
+        inside, literal, stray, _ = pieces[index]
         if stray is not None:
-            raise _problem("a { is not closed")
+            raise _usage_error("unclosed {")
         if literal is not None:
             text += literal
         elif inside is not None and inside.strip() == "end":
-            return text, at
+            return text, index
         elif inside is not None and inside.strip().startswith("range "):
-            part, at = _render_range(pieces, at, root, current)
+            part, index = _render_range(pieces, index, root, current)
             text += part
         elif inside is not None:
             text += _evaluate(inside.strip(), root, current)
-        at += 1
+        index += 1
     if nested:
-        raise _problem("{range} without {end}")
-    return text, at
+        raise _usage_error("{range} without {end}")
+    return text, index
 
 
-def _render_range(pieces: Pieces, at: int, root: Any, current: Any) -> tuple[str, int]:
-    path = (pieces[at][0] or "").strip().removeprefix("range").strip()
-    text, end = "", at
+def _render_range(pieces: Pieces, index: int, root: Any, current: Any) -> tuple[str, int]:
+    path = (pieces[index][0] or "").strip().removeprefix("range").strip()
+    text, end = "", index
     for item in values(path, _start(path, root, current)):
-        part, end = _render(pieces, at + 1, root, item, nested=True)
+        part, end = _render(pieces, index + 1, root, item, nested=True)
         text += part
-    if end == at:
-        _, end = _render(pieces, at + 1, root, None, nested=True)
+    if end == index:
+        _, end = _render(pieces, index + 1, root, None, nested=True)
     return text, end
 
 
 def _evaluate(text: str, root: Any, current: Any) -> str:
     if text[:1] in ('"', "'"):
-        return re.sub(r"\\(.)", lambda found: ESCAPED_LETTERS.get(found[1], found[1]), text[1:-1])
+        return re.sub(r"\\(.)", lambda match: ESCAPED_LETTERS.get(match[1], match[1]), text[1:-1])
     start = _start(text, root, current)
     return "" if start is None else " ".join(shown(value) for value in values(text, start))
 
@@ -89,28 +89,28 @@ def _start(path: str, root: Any, current: Any) -> Any:
 
 
 def _standard_query(path: str) -> str:
-    r"""`.metadata.labels.a\.b/c` as `$.metadata.labels['a.b/c']`; brackets stay as they are."""
-    query, at = "$", 1 if path[:1] in ("$", "@") else 0
-    if path[at : at + 1] not in (".", "[", ""):
-        path = path[:at] + "." + path[at:]
-    while at < len(path):
-        if path[at] == "[":
-            end = _closing_bracket(path, at)
-            query, at = query + path[at:end], end
+    r"""Convert `.metadata.labels.a\.b/c` to RFC 9535 form, `$.metadata.labels['a.b/c']`. Brackets are unchanged."""
+    query, position = "$", 1 if path[:1] in ("$", "@") else 0
+    if path[position : position + 1] not in (".", "[", ""):
+        path = path[:position] + "." + path[position:]
+    while position < len(path):
+        if path[position] == "[":
+            end = _closing_bracket(path, position)
+            query, position = query + path[position:end], end
             continue
-        dots = ".." if path.startswith("..", at) else "."
-        if not path.startswith(".", at):
-            raise _problem(f'"{path}": expected . or [ at column {at + 1}')
-        at += len(dots)
-        if at == len(path) and dots == ".":
+        dots = ".." if path.startswith("..", position) else "."
+        if not path.startswith(".", position):
+            raise _usage_error(f'"{path}": expected . or [ at column {position + 1}')
+        position += len(dots)
+        if position == len(path) and dots == ".":
             break
-        if path[at : at + 1] == "[" and dots == "..":
+        if path[position : position + 1] == "[" and dots == "..":
             query += dots
             continue
-        found = NAME.match(path, at)
-        if found is None:
-            raise _problem(f'"{path}": expected a name at column {at + 1}')
-        name, at = re.sub(r"\\(.)", r"\1", found[0]), found.end()
+        match = NAME.match(path, position)
+        if match is None:
+            raise _usage_error(f'"{path}": expected a name at column {position + 1}')
+        name, position = re.sub(r"\\(.)", r"\1", match[0]), match.end()
         if name == "*" or PLAIN.fullmatch(name):
             query += dots + name
         else:
@@ -119,23 +119,23 @@ def _standard_query(path: str) -> str:
     return query
 
 
-def _closing_bracket(path: str, at: int) -> int:
-    """The position after the bracket that closes the one at `at`."""
-    depth, quote, here = 0, "", at
-    while here < len(path):
-        letter = path[here]
+def _closing_bracket(path: str, start: int) -> int:
+    """Return the position just past the bracket that closes the one at `start`."""
+    depth, quote, position = 0, "", start
+    while position < len(path):
+        char = path[position]
         if quote:
-            here += letter == "\\"
-            quote = "" if letter == quote else quote
-        elif letter in "'\"":
-            quote = letter
+            position += char == "\\"
+            quote = "" if char == quote else quote
+        elif char in "'\"":
+            quote = char
         else:
-            depth += (letter == "[") - (letter == "]")
+            depth += (char == "[") - (char == "]")
             if depth == 0:
-                return here + 1
-        here += 1
-    raise _problem(f'"{path}": a [ is not closed')
+                return position + 1
+        position += 1
+    raise _usage_error(f'"{path}": unclosed [')
 
 
-def _problem(problem: str) -> UsageProblem:
+def _usage_error(problem: str) -> UsageProblem:
     return UsageProblem(messages.JSONPATH.format(problem=problem))

@@ -1,4 +1,4 @@
-"""Progress of work that takes a while, on stderr."""
+"""Progress reporting on stderr for long-running operations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from rmctl.cli.output.terminal import coloured, say
 
 
 class Progress:
-    """Shows nothing. Use it in a `with` block."""
+    """The base progress reporter, which displays nothing. Use it as a context manager."""
 
     def __init__(self) -> None:
         self._states: dict[str, str] = {}
@@ -21,33 +21,33 @@ class Progress:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Removes a live view."""
+        """Remove the live view, if any."""
 
     def update(self, name: str, state: str) -> None:
-        """A state that equals the last one of the same name is not repeated."""
+        """Report an item's state, unless it is unchanged."""
         if self._states.get(name) != state:
             self._states[name] = state
             self._show(name, state)
 
     def clear(self, name: str) -> None:
-        """Takes a state off a live view; printed lines stay."""
+        """Remove an item from the live view. Lines that were already printed remain."""
 
     def finish(self, name: str, outcome: str) -> None:
-        """Reports the end on a live view; beside plain lines the command reports it."""
+        """Report an item's outcome in the live view. In line mode, the command prints the outcome itself."""
 
     def _show(self, name: str, state: str) -> None:
-        """Shows a new state."""
+        """Display a new state."""
 
 
 class LineProgress(Progress):
-    """Prints a line whenever the state of something changes."""
+    """Prints a line whenever an item's state changes."""
 
     def _show(self, name: str, state: str) -> None:
         say(f"{name}  {state}")
 
 
 class LiveProgress(Progress):
-    """Draws one line for each thing that is still in progress; a finished one leaves a line above."""
+    """Redraws one line per item in progress. Finished items are printed above the live view."""
 
     def __init__(self) -> None:
         from rmctl.cli.output.screen import LiveStates
@@ -72,11 +72,11 @@ class LiveProgress(Progress):
         self._view.print_above(name, outcome)
 
     def _show(self, name: str, state: str) -> None:
-        """The next refresh draws it."""
+        """Do nothing, since the next refresh draws the new state."""
 
 
 def open_progress(*, live: bool = True, lines: bool = True) -> Progress:
-    """A live view if a person watches both streams; otherwise, or without `live`, lines, or nothing without `lines`."""
+    """Return a live view if `live` and both streams are color terminals; otherwise line output if `lines`, or none."""
     if live and coloured() and coloured(sys.stderr):
         return LiveProgress()
     return LineProgress() if lines else Progress()

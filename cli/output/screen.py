@@ -1,4 +1,4 @@
-"""Drawing with `rich` for a person at a terminal; import it only if `terminal.coloured()` is true."""
+"""Terminal rendering with `rich`. Import this module only if `terminal.coloured()` is true."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from rmctl.resources.durations import format_duration
 GAP = 2
 INDENT = 4
 LEAST_DETAIL = 28
-"""Columns. A narrower last column would be a tower of single words."""
+"""Below this width, the last column would wrap after almost every word."""
 MOST_LIVE = 8
-"""Lines of progress; a terminal keeps room for the command before them."""
+"""Limits the progress view, so that the command above it stays visible."""
 COLOURS = {"True": "green", "False": "red", "Unknown": "yellow"}
 
 
@@ -28,37 +28,39 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def draw_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = None, *, status: int) -> None:
-    """Wraps the last column inside itself. In a terminal too narrow for that, a detail that matters gets its own lines
-    and any other is cut. `status` is the column of True and False."""
+    """Draw a table, wrapping the last column within its own width. `status` is the index of the True/False column.
+
+    If the terminal is too narrow for that, the details of unready rows go on separate lines and others are truncated.
+    """
     screen = console()
     cells = [[safe(cell) for cell in row] for row in ([header, *rows] if header else rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)][:-1]
-    left = sum(widths) + GAP * len(widths)
-    room = screen.width - left
-    for number, row in enumerate(cells):
-        head = header is not None and not number
-        well = row[status] == "True"
+    offset = sum(widths) + GAP * len(widths)
+    detail_width = screen.width - offset
+    for index, row in enumerate(cells):
+        is_header = header is not None and not index
+        is_ready = row[status] == "True"
         line = Text(no_wrap=True, overflow="ignore", end="")
         for column, (cell, width) in enumerate(zip(row, widths, strict=False)):
-            style = "dim" if head else COLOURS.get(row[status], "") if column == status else ""
+            style = "dim" if is_header else COLOURS.get(row[status], "") if column == status else ""
             line.append(cell.ljust(width + GAP), style)
-        detail = Text(row[-1], "dim" if head or well else "")
-        if room >= LEAST_DETAIL:
-            first, *others = detail.wrap(screen, room) or [Text()]
-            found = [line + first, *(Text(" " * left) + other for other in others)]
-        elif head or well:
-            detail.truncate(max(room, 0), overflow="ellipsis")
-            found = [line + detail]
+        detail = Text(row[-1], "dim" if is_header or is_ready else "")
+        if detail_width >= LEAST_DETAIL:
+            first, *others = detail.wrap(screen, detail_width) or [Text()]
+            rendered = [line + first, *(Text(" " * offset) + other for other in others)]
+        elif is_header or is_ready:
+            detail.truncate(max(detail_width, 0), overflow="ellipsis")
+            rendered = [line + detail]
         else:
             width = max(screen.width - INDENT, LEAST_DETAIL)
-            found = [line, *(Text(" " * INDENT) + part for part in detail.wrap(screen, width) if row[-1])]
-        for text in found:
+            rendered = [line, *(Text(" " * INDENT) + part for part in detail.wrap(screen, width) if row[-1])]
+        for text in rendered:
             text.rstrip()
             screen.print(text, soft_wrap=True)
 
 
 class LiveStates:
-    """One line for each entry of `states`, redrawn in place from `start` to `stop`."""
+    """Displays one line per entry of `states`, redrawn in place between `start` and `stop`."""
 
     def __init__(self, states: Mapping[str, str]) -> None:
         screen = console(stderr=True)
@@ -74,7 +76,7 @@ class LiveStates:
         self._live.stop()
 
     def print_above(self, name: str, outcome: str) -> None:
-        """Leaves a line that is not redrawn."""
+        """Print a permanent line above the live view."""
         self._live.console.print(Text.assemble((safe(name), ""), GAP * " ", (safe(outcome), "green")), soft_wrap=True)
 
     def __rich__(self) -> Table:
@@ -83,7 +85,7 @@ class LiveStates:
         if len(rows) > MOST_LIVE:
             rows[MOST_LIVE:] = [(Text(f"and {len(rows) - MOST_LIVE} more", "dim"), Text())]
         left = len(elapsed) + max((len(name) for name, _ in rows), default=0) + 3 * GAP + 1
-        for _, state in rows:  # rich would shorten the names as well
+        for _, state in rows:  # otherwise rich would truncate the names too
             state.truncate(max(self._live.console.width - left, 0), overflow="ellipsis")
         table = Table.grid(padding=(0, GAP, 0, 0))
         for _ in range(4):

@@ -1,4 +1,4 @@
-"""Tables as text: columns as wide as their widest cell, nothing cut, every cell safe to print."""
+"""Plain-text tables. Columns fit their widest cell, nothing is truncated, and every cell is escaped."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from rmctl.cli.output.terminal import coloured, out_lines, safe
 
 GAP = "  "
 MOST_DRAWN = 2000
-"""Rows. Layout for a terminal takes too long for more, and nobody reads them there."""
+"""Larger tables are printed as plain text: terminal layout would be slow, and they are too long to read anyway."""
 
 
 def print_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = None, *, status: int) -> None:
-    """Fitted to the terminal if a person reads it there, plain otherwise. `status` is the column of True and False."""
+    """Print a table, fitted to the terminal if there is one. `status` is the index of the True/False column."""
     if coloured() and len(rows) <= MOST_DRAWN:
         from rmctl.cli.output.screen import draw_table
 
@@ -22,7 +22,7 @@ def print_table(rows: Sequence[Sequence[str]], header: Sequence[str] | None = No
 
 
 def lines(rows: Sequence[Sequence[str]], *, least: Sequence[int] = ()) -> list[str]:
-    """One line a row; the last column is not padded. `least` holds minimum widths of the first columns."""
+    """Format one line per row, without padding the last column. `least` sets the leading columns' minimum widths."""
     cells = [[safe(cell) for cell in row] for row in rows]
     if not cells:
         return []
@@ -32,14 +32,14 @@ def lines(rows: Sequence[Sequence[str]], *, least: Sequence[int] = ()) -> list[s
 
 
 def grid(pairs: Sequence[tuple[str, str]]) -> list[str]:
-    """Label and text, two pairs a line: the layout of `describe`. An empty label leaves its half empty."""
-    rows = [pairs[at : at + 2] for at in range(0, len(pairs), 2)]
-    shown = [[(safe(label), safe(text)) for label, text in row] for row in rows]
-    first = max((len(row[0][0]) for row in shown), default=0)
-    left = max((len(row[0][1]) for row in shown if len(row) > 1 and row[1][0]), default=0)
-    second = max((len(row[1][0]) for row in shown if len(row) > 1), default=0)
+    """Lay out (label, text) pairs two per line, as `describe` does. An empty label leaves its half blank."""
+    rows = [pairs[start : start + 2] for start in range(0, len(pairs), 2)]
+    escaped = [[(safe(label), safe(text)) for label, text in row] for row in rows]
+    first = max((len(row[0][0]) for row in escaped), default=0)
+    left = max((len(row[0][1]) for row in escaped if len(row) > 1 and row[1][0]), default=0)
+    second = max((len(row[1][0]) for row in escaped if len(row) > 1), default=0)
     out = []
-    for row in shown:
+    for row in escaped:
         text = f"{row[0][0].ljust(first)}{GAP}{row[0][1].ljust(left)}"
         if len(row) > 1 and row[1][0]:
             text += f"{GAP}{row[1][0].ljust(second)}{GAP}{row[1][1]}"

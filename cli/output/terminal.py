@@ -1,4 +1,4 @@
-"""The print boundary: all output passes through here, with control and bidi characters escaped."""
+"""All CLI output passes through this module, which escapes control and bidirectional characters."""
 
 from __future__ import annotations
 
@@ -14,25 +14,27 @@ def _escaped(character: str) -> str:
 
 
 def safe(text: str) -> str:
-    """One line of text that cannot move the cursor, change a colour or reverse the writing direction: all characters
-    that Unicode classes as control, format, surrogate or separator are escaped, except the space."""
+    """Escape text so that it stays on one line and cannot move the cursor, change colors or reverse direction.
+
+    Escapes every Unicode control, format, surrogate and separator character except the space.
+    """
     if text.isprintable():
         return text
-    return "".join(letter if letter.isprintable() else _escaped(letter) for letter in text)
+    return "".join(char if char.isprintable() else _escaped(char) for char in text)
 
 
 def safe_lines(text: str) -> str:
-    """As `safe`, with line ends and tabs kept."""
+    """Like `safe`, but preserve newlines and tabs."""
     if text.replace("\n", " ").replace("\t", " ").isprintable():
         return text
     return "\n".join("\t".join(map(safe, line.split("\t"))) for line in text.split("\n"))
 
 
 def safe_json(text: str) -> str:
-    """As `safe`, with JSON escapes, so that JSON stays JSON. Line ends are kept: in JSON they only separate values."""
+    """Like `safe`, but use JSON escapes so that the text stays valid. Newlines are only whitespace, and are kept."""
     if text.replace("\n", "").isprintable():
         return text
-    return "".join(letter if letter.isprintable() or letter == "\n" else _json_escaped(letter) for letter in text)
+    return "".join(char if char.isprintable() or char == "\n" else _json_escaped(char) for char in text)
 
 
 def _json_escaped(character: str) -> str:
@@ -43,7 +45,7 @@ def _json_escaped(character: str) -> str:
 
 
 def prepare() -> None:
-    """Makes stdout and stderr usable: characters outside their encoding are escaped, a closed stream becomes null."""
+    """Set up stdout and stderr: escape characters they cannot encode, and replace a closed stream with /dev/null."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w", encoding="utf-8"))
@@ -53,13 +55,13 @@ def prepare() -> None:
 
 
 def use_utf8() -> None:
-    """Switches stdout to UTF-8, for output that programs read: the escapes of another encoding would change values."""
+    """Switch stdout to UTF-8 for machine-readable output, where another encoding's escapes would alter values."""
     if hasattr(sys.stdout, "reconfigure") and sys.stdout.encoding != "utf-8":
         sys.stdout.reconfigure(encoding="utf-8", errors="backslashreplace")
 
 
 def out(text: str = "") -> None:
-    """Prints one line of data, which must have passed through `safe`."""
+    """Print one line of data on stdout. The text must already have been escaped with `safe`."""
     sys.stdout.write(text + "\n")
 
 
@@ -68,7 +70,7 @@ def out_lines(lines: Iterable[str]) -> None:
 
 
 def say(text: str) -> None:
-    """Prints one line of progress or advice on stderr."""
+    """Print one line of progress or advice on stderr."""
     sys.stdout.flush()
     sys.stderr.write(safe(text) + "\n")
     sys.stderr.flush()
@@ -79,21 +81,21 @@ def warn(text: str) -> None:
 
 
 def on_terminal() -> bool:
-    """Whether a person reads stdout."""
+    """Return True if stdout is a terminal."""
     return sys.stdout.isatty()
 
 
 def coloured(stream: TextIO | None = None) -> bool:
-    """Whether a stream, stdout by default, is a terminal that may be drawn on with colours."""
+    """Return True if the stream (stdout by default) is a terminal with color enabled."""
     return (stream or sys.stdout).isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def tint(text: str, code: str) -> str:
-    """`text` in a colour, an SGR code, if stdout takes colours."""
+    """Apply an SGR color code to `text`, if stdout supports color."""
     return f"\x1b[{code}m{text}\x1b[0m" if coloured() else text
 
 
 def hush() -> None:
-    """Discards further output after a closed pipe, even that of the interpreter at exit."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
+    """Discard all further output after a broken pipe, including the interpreter's final flush."""
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, sys.stdout.fileno())

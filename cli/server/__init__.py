@@ -1,1 +1,1 @@
-"""A server process, put together from its parts."""
+"""Assembly and startup of the server process."""

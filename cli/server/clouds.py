@@ -1,4 +1,4 @@
-"""The clouds that a server may launch machines in, by its settings."""
+"""Sets up the cloud providers that are configured in the server's settings."""
 
 from __future__ import annotations
 
@@ -23,38 +23,41 @@ if TYPE_CHECKING:
     from rmctl.controllers.providers.machines.aws import Aws as Ec2
     from rmctl.controllers.providers.machines.oci import Oci as OciCompute
 
-EVERYWHERE = ("0.0.0.0", "[::]", "")  # noqa: S104  they are refused
+EVERYWHERE = ("0.0.0.0", "[::]", "")  # noqa: S104  listed in order to reject them
 FLEET = "fleet"
-"""The name of the id that the store's machines have as a tag. Backups hold it too."""
+"""The meta key of the fleet ID, with which this store's instances are tagged. Backups include it."""
 
 
 def connect(settings: ServerSettings) -> tuple[Cloud, ...]:
-    """The configured clouds; nothing is sent. Raises Invalid for a missing SDK, and for unusable credentials."""
+    """Create clients for the configured clouds, offline. Raises Invalid for a missing SDK or unusable credentials."""
     clouds = []
     if settings.aws is not None:
-        with _reported("aws", "boto3"):
+        with _as_settings_error("aws", "boto3"):
             clouds.append(_aws(settings.aws))
     if settings.oci is not None:
-        with _reported("oci", "oci"):
+        with _as_settings_error("oci", "oci"):
             clouds.append(_oci(settings.oci))
     return tuple(clouds)
 
 
 def check_agent_address(settings: ServerSettings) -> None:
-    """Check that new machines can be told where the server is. Raises Invalid.
+    """Check that there is a usable server address to give to new instances. Raises Invalid.
 
-    Nothing else would notice before a machine has been paid for in vain.
+    Without this check, the mistake would surface only after paying for an instance that cannot connect.
     """
     address = settings.agent_address or next(iter(settings.agents), "")
     if address.startswith("unix:"):
         return
-    host, secure = address.rpartition("/")[2].rpartition(":")[0], any(listener(one).tls for one in settings.agents)
+    host, secure = (
+        address.rpartition("/")[2].rpartition(":")[0],
+        any(listener(agent_address).tls for agent_address in settings.agents),
+    )
     if not settings.agents:
-        _refuse("agents", "required for machines from clouds: an address that their agents can reach, HOST:PORT")
+        _refuse("agents", "required for cloud instances; set it to a HOST:PORT that their agents can reach")
     if host in EVERYWHERE:
-        _refuse("agentAddress", f'new machines cannot connect to "{address}": name the host of this server')
+        _refuse("agentAddress", f'new instances cannot connect to "{address}"; use the host name of this server')
     if address.startswith("tls://") and not secure:
-        _refuse("agentAddress", f'"{address}" asks for TLS, which none of the addresses in agents has')
+        _refuse("agentAddress", f'"{address}" requires TLS, but no address in agents uses TLS')
 
 
 def _refuse(field: str, problem: str) -> NoReturn:
@@ -66,7 +69,7 @@ def drivers(
 ) -> list[MachineDriver]:
     if not clouds:
         return []
-    fleet = store.write(partial(_fleet, new=environment.uuid))
+    fleet = store.write(partial(_ensure_fleet_id, new=environment.uuid))
     return [MachineDriver(cloud, environment, fleet=fleet, join_token=join_token) for cloud in clouds]
 
 
@@ -85,38 +88,38 @@ def catalog_sources(clouds: Sequence[Cloud]) -> list[CatalogSource]:
     return sources
 
 
-def _fleet(tx: Tx, new: Callable[[], str]) -> str:
-    known = meta.find(tx, FLEET)
-    if known is None:
-        known = new()
-        meta.put(tx, FLEET, known)
-    return str(known)
+def _ensure_fleet_id(tx: Tx, new: Callable[[], str]) -> str:
+    fleet_id = meta.find(tx, FLEET)
+    if fleet_id is None:
+        fleet_id = new()
+        meta.put(tx, FLEET, fleet_id)
+    return str(fleet_id)
 
 
-def _aws(chosen: Aws) -> Cloud:
+def _aws(settings: Aws) -> Cloud:
     from rmctl.controllers.providers.machines.aws import Aws as Ec2
 
-    credentials = None if chosen.credentials is None else Path(chosen.credentials).expanduser()
+    credentials = None if settings.credentials is None else Path(settings.credentials).expanduser()
     return Ec2(
-        region=chosen.region,
-        profile=chosen.profile,
+        region=settings.region,
+        profile=settings.profile,
         credentials=credentials,
-        endpoint=chosen.endpoint,
-        metadata=chosen.metadata,
+        endpoint=settings.endpoint,
+        metadata=settings.metadata,
     )
 
 
-def _oci(chosen: Oci) -> Cloud:
+def _oci(settings: Oci) -> Cloud:
     from rmctl.controllers.providers.machines.oci import Oci as OciCompute
     from rmctl.controllers.providers.machines.oci import read_config
 
-    config = read_config(chosen.config, chosen.profile)
-    return OciCompute(config, compartment=chosen.compartment, endpoint=chosen.endpoint)
+    config = read_config(settings.config, settings.profile)
+    return OciCompute(config, compartment=settings.compartment, endpoint=settings.endpoint)
 
 
 @contextmanager
-def _reported(name: str, sdk: str) -> Iterator[None]:
-    """Turn what an SDK refuses into an error of its table in the settings."""
+def _as_settings_error(name: str, sdk: str) -> Iterator[None]:
+    """Convert an SDK's errors into errors on the corresponding settings table."""
     try:
         yield
     except ModuleNotFoundError as missing:

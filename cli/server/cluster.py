@@ -1,4 +1,4 @@
-"""The parts that a server has only if its store is on PostgreSQL, where it is one of several."""
+"""The components that a server needs only when it shares a PostgreSQL store with other servers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from rmctl.store.errors import OutOfStep
 
 
 class DatabaseTime(Threads):
-    """The production environment, with the clock of the database."""
+    """The production environment, using the database's clock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,10 +37,10 @@ class DatabaseTime(Threads):
 
 
 class Cluster:
-    """Opens the store. Raises Refused."""
+    """This server's store, secrets and cluster membership. The constructor opens the store and may raise Refused."""
 
     def __init__(self, settings: ServerSettings, stop: Callable[[], None]) -> None:
-        """`stop` is called, in any thread, if the server cannot go on; `failure` then says why."""
+        """`stop` is called, from any thread, if the server cannot continue. `failure` then holds the cause."""
         folder = settings.folder.absolute()
         self._settings = settings
         self._stop = stop
@@ -59,12 +59,12 @@ class Cluster:
         return Relay(self.store, connections, self.secrets.derive("\0relay"), authority.pem if authority else None)
 
     def advertise(self, listeners: Sequence[Listener], local: Path) -> None:
-        """Tell the other servers where this one listens for agents."""
+        """Publish this server's agent address to the other servers."""
         address = f"unix:{local}"
         if listeners:
-            first = max(listeners, key=lambda one: one.tls)
-            first = first._replace(host=socket.gethostname()) if first.host in ANYWHERE else first
-            address = f"tls://{first.address}" if first.tls else first.address
+            preferred = max(listeners, key=lambda listener: listener.tls)
+            preferred = preferred._replace(host=socket.gethostname()) if preferred.host in ANYWHERE else preferred
+            address = f"tls://{preferred.address}" if preferred.tls else preferred.address
         self.membership.server = replace(self.membership.server, address=self._settings.peer_address or address)
         self.membership.renew()
 

@@ -1,4 +1,4 @@
-"""Builds a server from its parts, runs it, and stops the parts in order."""
+"""Assembles a server from its components, runs it, and shuts the components down in order."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ FIRST_POOL = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "
 
 
 class Uvicorn(uvicorn.Server):
-    """Leaves signals to `Server`."""
+    """A uvicorn server that leaves signal handling to `Server`."""
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -82,7 +82,7 @@ class Uvicorn(uvicorn.Server):
 
 
 class Server:
-    """The server process: store, controllers, HTTP API and the listeners for agents."""
+    """The server process: store, controllers, HTTP API and agent listeners."""
 
     def __init__(
         self,
@@ -101,15 +101,15 @@ class Server:
         self.agents_socket = folder / "agents.sock"
         self._http = [listener(address) for address in settings.http]
         self._agent_listeners = [listener(address) for address in settings.agents]
-        point = Failpoint(settings.kill_at)
+        failpoint = Failpoint(settings.kill_at)
         self._cluster = cluster = _cluster(settings, self._request_stop)
         self._environment = cluster.environment if cluster else Threads()
         self._store = (
-            cluster.store if cluster else Store.open(folder, self._environment, WATCHES, migrated=point.migrated)
+            cluster.store if cluster else Store.open(folder, self._environment, WATCHES, migrated=failpoint.migrated)
         )
         self._store.write(rename_shadowing_kinds)
         if settings.kill_at:
-            self._store.subscribe(point.committed)
+            self._store.subscribe(failpoint.committed)
         self._authority = _authority(
             folder / "tls", [*self._http, *self._agent_listeners], settings.public_names, cluster
         )
@@ -120,14 +120,14 @@ class Server:
         driver = AgentDriver(
             self._connections, secrets=self._secrets.value, texts=self._find_text, seconds=cadence.answer_seconds
         )
-        machines = drivers(clouds, self._store, self._environment, self._join_token)
-        self._audit = MachineAudit(self._store, self._environment, machines)
+        machine_drivers = drivers(clouds, self._store, self._environment, self._join_token)
+        self._audit = MachineAudit(self._store, self._environment, machine_drivers)
         self._catalogs = CatalogRefresh(self._store, self._environment, catalog_sources(clouds))
         self._manager = Manager(
             self._store,
             self._environment,
             {controller.kind: controller for controller in CONTROLLERS},
-            [point.wrap(driver) if settings.kill_at else driver, *machines, self._messages()],
+            [failpoint.wrap(driver) if settings.kill_at else driver, *machine_drivers, self._message_driver()],
             effect_workers=settings.effect_workers,
             gather_seconds=GATHER_SECONDS,
             dry=settings.effects == "record",
@@ -135,18 +135,18 @@ class Server:
             scheduling=scheduling,
             membership=cluster.membership if cluster else None,
         )
-        asked = settings.definitions
+        definition_settings = settings.definitions
         self._definitions = DefinitionHost(
             self._store,
             self._environment,
-            folders(asked.projects),
+            folders(definition_settings.projects),
             Limits(
-                memory_bytes=asked.memory_mi_b * 1024 * 1024,
-                load_seconds=asked.load_seconds,
-                pass_on=asked.pass_environment,
+                memory_bytes=definition_settings.memory_mi_b * 1024 * 1024,
+                load_seconds=definition_settings.load_seconds,
+                pass_on=definition_settings.pass_environment,
                 server=f"unix:{self.http_socket}",
             ),
-            workers=asked.workers,
+            workers=definition_settings.workers,
             engine=settings.workflows.engine,
             runs=settings.workflows.workers,
         )
@@ -158,13 +158,13 @@ class Server:
         )
 
     async def serve(self) -> None:
-        """Run until SIGTERM, SIGINT or a request to stop."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._stopping.set)
-        http = [tcp_socket(one) for one in self._http]
-        await asyncio.to_thread(self._store.write, _first_pool)
+        """Run until SIGTERM, SIGINT or a stop request."""
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            self._loop.add_signal_handler(signal_number, self._stopping.set)
+        http = [tcp_socket(http_listener) for http_listener in self._http]
+        await asyncio.to_thread(self._store.write, _ensure_default_pool)
         await asyncio.to_thread(self._store.write, partial(experiments.prepare, settings=self._settings))
-        await asyncio.to_thread(self._manager.take_over)  # first: it would void the claims of the definitions
+        await asyncio.to_thread(self._manager.take_over)  # first, or it would void the definitions' claims
         await asyncio.to_thread(self._definitions.start)
         await asyncio.to_thread(self._audit.prepare)
         await asyncio.to_thread(self._manager.start)
@@ -172,15 +172,15 @@ class Server:
         self._catalogs.start()
         token = _listener_token(self._settings.folder) if http else ""
         credentials = self._authority.grpc_credentials() if self._authority else None
-        others = [self._relay.handler()] if self._relay else []
-        await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, others)
+        extra_handlers = [self._relay.handler()] if self._relay else []
+        await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
         if self._cluster:
-            await asyncio.to_thread(self._cluster.advertise, self._bound_for_agents(), self.agents_socket)
+            await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
         services = self._services(token, http)
         app = build(services)
-        undoing = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
+        undo_task = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
         serving = self._start_http(app, http)
-        renewing = asyncio.create_task(self._renew_certificate()) if self._authority else None
+        renewal_task = asyncio.create_task(self._renew_certificate()) if self._authority else None
         settle_in()
         self._ready = True
         await asyncio.to_thread(self._warn_if_paused)
@@ -188,26 +188,29 @@ class Server:
         try:
             await self._stopping.wait()
         finally:
-            undoing.cancel()
-            if renewing:
-                renewing.cancel()
+            undo_task.cancel()
+            if renewal_task:
+                renewal_task.cancel()
             await self._stop(app, serving)
         if self._cluster and self._cluster.failure:
             raise self._cluster.failure
 
     def _start_http(self, app: Starlette, http: list[socket]) -> list[tuple[Uvicorn, asyncio.Task[None]]]:
-        """One uvicorn server for plain connections, and one for TLS."""
-        plain = [unix_socket(self.http_socket), *(s for s, one in zip(http, self._http, strict=True) if not one.tls)]
-        secure = [s for s, one in zip(http, self._http, strict=True) if one.tls]
-        found = []
+        """Start one uvicorn server for plaintext connections and one for TLS."""
+        plain = [
+            unix_socket(self.http_socket),
+            *(s for s, entry in zip(http, self._http, strict=True) if not entry.tls),
+        ]
+        secure = [s for s, entry in zip(http, self._http, strict=True) if entry.tls]
+        servers = []
         for sockets, context in ((plain, None), (secure, self._authority.context() if self._authority else None)):
             if sockets:
                 server = Uvicorn(_config(app, context))
-                found.append((server, asyncio.create_task(server.serve(sockets=sockets))))
-        return found
+                servers.append((server, asyncio.create_task(server.serve(sockets=sockets))))
+        return servers
 
     async def _renew_certificate(self) -> None:
-        """Replace the certificate of the server before it expires."""
+        """Renew the server certificate before it expires."""
         assert self._authority is not None
         while True:
             await asyncio.sleep(RENEWAL_SECONDS)
@@ -215,7 +218,7 @@ class Server:
                 log.info("the server certificate was renewed")
 
     async def _stop(self, app: Starlette, serving: list[tuple[Uvicorn, asyncio.Task[None]]]) -> None:
-        """Finish the work in progress, then close the listeners, then the store."""
+        """Finish in-flight work, then close the listeners, then the store."""
         log.info("stopping")
         self._ready = False
         await self.finish_work()
@@ -232,7 +235,7 @@ class Server:
             path.unlink(missing_ok=True)
 
     async def finish_work(self) -> None:
-        """Stop reconciling, and wait for running passes and effects. The API still answers, but is not ready."""
+        """Stop reconciling, and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
         await asyncio.to_thread(self._audit.stop)
@@ -244,9 +247,9 @@ class Server:
         with self._store.read() as tx:
             hold = pauses.find_hold(tx)
         if hold is not None:
-            why = f" ({hold.reason})" if hold.reason else ""
+            reason = f" ({hold.reason})" if hold.reason else ""
             print(
-                f"rmctl: warning: effects are paused{why}; resume them with `rmctl resume server`",
+                f"rmctl: warning: effects are paused{reason}; resume them with `rmctl resume server`",
                 file=sys.stderr,
                 flush=True,
             )
@@ -255,7 +258,7 @@ class Server:
         with self._store.read() as tx:
             return texts.find(tx, digest)
 
-    def _messages(self) -> MessageDriver:
+    def _message_driver(self) -> MessageDriver:
         mail, server = self._settings.mail, None
         if mail is not None:
             password = None if mail.password is None else (DEFAULT_PROJECT, mail.password.secret, mail.password.key)
@@ -263,25 +266,25 @@ class Server:
         return MessageDriver(self._environment, self._secrets.value, server)
 
     def _join_token(self, effect: str) -> str:
-        """The join token of the machine that an effect launches: the same one each time, and in no record."""
+        """Derive the join token for the instance that an effect launches. It is deterministic and never stored."""
         raw = self._secrets.derive(effect)
         return f"{raw}.{self._authority.digest}" if self._authority else raw
 
     def _request_stop(self) -> None:
         self._loop.call_soon_threadsafe(self._stopping.set)
 
-    def _bound_for_agents(self) -> list[Listener]:
+    def _bound_agent_listeners(self) -> list[Listener]:
         ports = self._agents.ports[1:]
-        return [one._replace(port=port) for one, port in zip(self._agent_listeners, ports, strict=True)]
+        return [entry._replace(port=port) for entry, port in zip(self._agent_listeners, ports, strict=True)]
 
-    def _execute(self, node: str, order: Command, seconds: float) -> Answer:
-        return (self._relay or self._connections).send(node, order, seconds=seconds)
+    def _execute(self, node: str, command: Command, seconds: float) -> Answer:
+        return (self._relay or self._connections).send(node, command, seconds=seconds)
 
     def _services(self, token: str, http: list[socket]) -> Services:
         settings = self._settings
-        ports = [made.getsockname()[1] for made in http]
-        listeners = [one._replace(port=port) for one, port in zip(self._http, ports, strict=True)]
-        agents = self._bound_for_agents()
+        ports = [sock.getsockname()[1] for sock in http]
+        listeners = [entry._replace(port=port) for entry, port in zip(self._http, ports, strict=True)]
+        agents = self._bound_agent_listeners()
         return Services(
             store=self._store,
             status_index=self._manager.fleet.status_index,
@@ -294,11 +297,11 @@ class Server:
                 started_at=self._manager.started_at,
                 listeners=(
                     f"unix:{self.http_socket}",
-                    *(f"{'https' if one.tls else 'http'}://{one.address}" for one in listeners),
+                    *(f"{'https' if entry.tls else 'http'}://{entry.address}" for entry in listeners),
                 ),
                 agents=(
                     f"unix:{self.agents_socket}",
-                    *(f"tls://{one.address}" if one.tls else one.address for one in agents),
+                    *(f"tls://{entry.address}" if entry.tls else entry.address for entry in agents),
                 ),
             ),
             stop=self._request_stop,
@@ -334,8 +337,8 @@ class Server:
         )
 
 
-def _first_pool(tx: Tx) -> None:
-    """Create the pool `default` in an empty store."""
+def _ensure_default_pool(tx: Tx) -> None:
+    """Create the `default` pool if the store has no pools."""
     if not resources.list_all(tx, "pool"):
         resources.create(tx, Ref("pool", "default"), FIRST_POOL)
 
@@ -349,7 +352,7 @@ def _cluster(settings: ServerSettings, stop: Callable[[], None]) -> Cluster | No
 
 
 def _secret_files(store: Store, folder: Path) -> SecretFiles:
-    """With the values that a backup from PostgreSQL has brought along."""
+    """Open the secret files, first moving any sealed values from a restored PostgreSQL backup into them."""
     with store.read() as tx:
         sealed = any_sealed(tx)
     if sealed:
@@ -362,8 +365,8 @@ def _secret_files(store: Store, folder: Path) -> SecretFiles:
 def _authority(
     folder: Path, listeners: list[Listener], public_names: Sequence[str], cluster: Cluster | None
 ) -> Authority | None:
-    """The certificate authority, if a listener uses TLS. Its library is slow to import."""
-    if not any(one.tls for one in listeners):
+    """Return the certificate authority if any listener uses TLS. Its library is slow to import, so it loads lazily."""
+    if not any(entry.tls for entry in listeners):
         return None
     from rmctl.api.certificate_authority import Authority
 
@@ -386,7 +389,7 @@ def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:
 
 
 def _listener_token(folder: Path) -> str:
-    """The bearer token of the TCP listeners, stored in a file that only the owner can read."""
+    """Return the TCP listeners' bearer token, which is stored in a file that only the owner can read."""
     path = folder / "http-token"
     if not path.exists():
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -1,4 +1,4 @@
-"""The experiments that the settings enable, and the node services that they list."""
+"""Applies the experimental features and node services that are configured in the settings."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 
 MANAGER = "settings"
-"""The field manager of resources from the settings."""
+"""The field manager for resources defined in the settings."""
 log = structlog.get_logger("rmctl.server")
 
 
 def prepare(tx: Tx, settings: ServerSettings) -> None:
-    """Store which experiments are enabled, and apply the listed node services.
+    """Record which experiments are enabled, and apply the node services listed in the settings.
 
-    One that refers to something missing is left out with a warning: the server must start to mend that.
+    A service with a dangling reference is skipped with a warning, since fixing it requires a running server.
     """
     meta.put(tx, EXPERIMENTS, [NODE_SERVICES] if settings.experimental.node_services else [])
     for service in settings.node_services:
         try:
             tx.attempt(partial(_apply, document=_document(service)))
         except Problem as problem:
-            log.warning("a node service of the settings is not applied", name=service.name, error=problem.message)
+            log.warning("skipping a node service from the settings", name=service.name, error=problem.message)
 
 
 def _apply(tx: Tx, document: Document) -> None:

@@ -1,4 +1,4 @@
-"""Failpoints: places where the server kills itself if its setting `killAt` names them, for tests."""
+"""Failpoints for tests: named points at which the server kills itself, selected by the `killAt` setting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rmctl.resources.records.effect import Answer, EffectRecord, Observation
 from rmctl.store.notifications import EffectDue, EffectFinished, Reserved, ResourceWritten
 
 BY_NOTIFICATION = {Reserved: "after-placement", EffectDue: "after-intent", EffectFinished: "after-receipt"}
-"""The failpoint that follows a commit with such a notification."""
+"""Maps a notification type to the failpoint that follows its commit."""
 
 
 def _kill() -> None:
@@ -22,11 +22,11 @@ def _kill() -> None:
 
 
 class Failpoint:
-    """Kills the server at `NAME`, or at the COUNTth visit for `NAME:COUNT`. An empty text disables it."""
+    """Kills the server at `NAME`, or on the COUNTth hit for `NAME:COUNT`. An empty string disables it."""
 
     def __init__(self, text: str, kill: Callable[[], None] = _kill) -> None:
         self._name, _, count = text.partition(":")
-        self._left = int(count or 1)
+        self._remaining_hits = int(count or 1)
         self._kill = kill
         self._lock = threading.Lock()
 
@@ -34,12 +34,12 @@ class Failpoint:
         if name != self._name:
             return
         with self._lock:
-            self._left -= 1
-            if self._left == 0:
+            self._remaining_hits -= 1
+            if self._remaining_hits == 0:
                 self._kill()
 
     def committed(self, notifications: Iterable[object]) -> None:
-        """Receives the notifications of each commit from the store."""
+        """Store subscriber, called with each commit's notifications."""
         for notification in notifications:
             name = BY_NOTIFICATION.get(type(notification))
             if name is not None:
@@ -52,7 +52,7 @@ class Failpoint:
                         self.reach(f"move-{step.name}")
 
     def migrated(self) -> None:
-        """Called after the last step of a migration, before its commit."""
+        """Called after the last step of a schema migration, before it commits."""
         self.reach("in-schema-migration")
 
     def wrap(self, driver: EffectDriver) -> EffectDriver:
@@ -60,7 +60,7 @@ class Failpoint:
 
 
 class Guarded:
-    """A driver with a failpoint before and after each call."""
+    """Wraps a driver with failpoints before and after each `apply`."""
 
     def __init__(self, driver: EffectDriver, point: Failpoint) -> None:
         self._driver = driver
@@ -74,6 +74,6 @@ class Guarded:
 
     def apply(self, effect: EffectRecord) -> Answer:
         self._point.reach("before-apply")
-        answer = self._driver.apply(effect)
+        result = self._driver.apply(effect)
         self._point.reach("after-apply")
-        return answer
+        return result

@@ -1,4 +1,4 @@
-"""The log of a server or an agent on stderr, as JSON or as text."""
+"""Logging setup for the server and the agent: JSON or text on stderr."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ Form = Literal["auto", "json", "text"]
 Level = Literal["debug", "info"]
 OUT_OF = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 PAUSE_SECONDS = 10.0
-"""The interval in which a repeated error of a listener is logged."""
 KNOWN = ("timestamp", "level", "event", "kind", "project", "name")
 
 
-def configure(form: Form = "auto", level: Level = "info") -> None:
-    """`auto` means text on a terminal and JSON elsewhere."""
-    plain = form == "text" or (form == "auto" and sys.stderr.isatty())
+def configure(log_format: Form = "auto", level: Level = "info") -> None:
+    """Configure logging. The `auto` format is text on a terminal and JSON otherwise."""
+    plain = log_format == "text" or (log_format == "auto" and sys.stderr.isatty())
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.DEBUG if level == "debug" else logging.INFO),
         processors=[
@@ -41,7 +40,7 @@ def configure(form: Form = "auto", level: Level = "info") -> None:
 
 
 class LibraryHandler(logging.Handler):
-    """Passes on the warnings and errors of libraries, whose tracebacks would else be bare lines between the JSON."""
+    """Routes library warnings and errors through structlog, so that raw tracebacks do not corrupt the JSON log."""
 
     def emit(self, record: logging.LogRecord) -> None:
         logger = structlog.get_logger(record.name)
@@ -50,17 +49,19 @@ class LibraryHandler(logging.Handler):
 
 
 def text(_logger: Any, _method: str, entry: MutableMapping[str, Any]) -> str:
-    """`10:31:07 info pass pool/default: outcome settled`, followed by the lines of an exception."""
-    at = str(entry.get("timestamp", ""))[11:19]
-    about = f" {entry['kind']}/{entry['name']}" if "kind" in entry and "name" in entry else ""
+    """Render an entry as `10:31:07 info pass pool/default: outcome settled`, followed by any traceback."""
+    time_of_day = str(entry.get("timestamp", ""))[11:19]
+    resource = f" {entry['kind']}/{entry['name']}" if "kind" in entry and "name" in entry else ""
     rest = [f"{key} {value}" for key, value in entry.items() if key not in (*KNOWN, "exception")]
-    line = f"{at} {entry.get('level', '')} {entry.get('event', '')}{about}" + (f": {', '.join(rest)}" if rest else "")
+    line = f"{time_of_day} {entry.get('level', '')} {entry.get('event', '')}{resource}" + (
+        f": {', '.join(rest)}" if rest else ""
+    )
     trace = [safe(part) for part in str(entry.get("exception", "")).splitlines()]
     return "\n".join([safe(line), *trace])
 
 
 class Faults:
-    """Logs the errors of an event loop. One that a listener repeats is logged every ten seconds."""
+    """An event loop exception handler that logs a listener's repeated errors at most once every ten seconds."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now

@@ -1,4 +1,4 @@
-"""`rmctl server`: one process that runs until SIGTERM."""
+"""`rmctl server`: runs the server process until SIGTERM."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def _without_collections() -> Iterator[None]:
-    """Nearly all objects of a starting server stay. It enables the garbage collector itself once it is ready."""
+def _gc_disabled() -> Iterator[None]:
+    """Disable GC during startup, when nearly all objects are long-lived. The server re-enables it once it is ready."""
     gc.disable()
     try:
         yield
@@ -33,7 +33,7 @@ def _without_collections() -> Iterator[None]:
         gc.enable()
 
 
-@_without_collections()
+@_gc_disabled()
 def run(
     *,
     data: Path | None,
@@ -89,15 +89,15 @@ def _serve(
     try:
         asyncio.run(serve())
     except Corrupt as error:
-        list_them = f"rmctl doctor --data {quote(str(data))} lists all of them"
-        return _fail(f"{error}: {list_them}, rmctl restore restores a backup", 5)
+        advice = f"run rmctl doctor --data {quote(str(data))} to list all corrupt rows"
+        return _fail(f"{error}; {advice}, or rmctl restore to restore a backup", 5)
     except Failed as error:
         return _fail(str(error) if settings.store else f"{data / 'state.db'}: {error}", 5)
     except OSError as error:
-        where = f"{error.filename}: " if error.filename else ""
-        return _fail(f"{where}{(error.strerror or str(error)).lower()}", 5)
+        location = f"{error.filename}: " if error.filename else ""
+        return _fail(f"{location}{(error.strerror or str(error)).lower()}", 5)
     except Owned as error:
-        return _fail(f"{error}: stop it with `rmctl server stop`, or choose another folder with --data", 5)
+        return _fail(f"{error}: stop it with `rmctl server stop`, or choose another directory with --data", 5)
     except (StoreError, AddressRefused) as error:
         return _fail(str(error), 5)
     return 0
@@ -118,6 +118,6 @@ def _address_problem(address: str) -> str | None:
 
     try:
         listener(address)
-    except AddressRefused as refused:
-        return str(refused)
+    except AddressRefused as error:
+        return str(error)
     return None

@@ -1,4 +1,4 @@
-"""The settings of a server: flags override `RM_*` variables, which override a TOML file."""
+"""Server settings. Flags override `RM_*` environment variables, which override the TOML file."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
 from rmctl.resources.validation import FieldError, Invalid, parse
 
-ENABLE = "add experimental.nodeServices = true at the top of the settings"
+ENABLE = "add experimental.nodeServices = true at the top of the settings file"
 PREFIX = "RM_SERVER_"
 CADENCE = "CADENCE"
 HOST_NAME = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)(\.(?!-)[a-z0-9-]{1,63}(?<!-))*", re.IGNORECASE | re.ASCII)
@@ -40,84 +40,84 @@ class Cadence(Frozen):
 
     heartbeat_seconds: Annotated[Number, Field(gt=0, le=300)] = 5
     keep_changes: Annotated[Int, Field(ge=1000)] = 50_000
-    """Revisions kept for watches."""
+    """The number of revisions retained for watches."""
     keep_days: Annotated[Number, Field(ge=1, le=3650)] = 30
-    """Retention of finished effects and of events that newer ones replace."""
+    """Retention period for finished effects and superseded events."""
     upkeep_seconds: Annotated[Number, Field(gt=0, le=86400)] = 60
     answer_seconds: Annotated[Number, Field(gt=0, le=600)] = 20
-    """How long a node may take to answer a command before its outcome counts as unknown."""
+    """How long to wait for a node to respond to a command before treating its outcome as unknown."""
     spare_seconds: Annotated[Number, Field(gt=0, le=86400)] = 60
-    """How often a spare pool is reconciled if nothing wakes it."""
+    """How often a spare pool is reconciled when nothing else triggers it."""
 
 
 class Placement(Frozen):
     """Placement of jobs and reservations."""
 
     placer: Literal["inline", "pool-lease"] = "inline"
-    """`pool-lease`: reservations of a pool are planned together, at most `max_batch` at a time."""
+    """With `pool-lease`, a pool's reservations are planned in batches of at most `max_batch`."""
     max_batch: Annotated[Int, Field(ge=1, le=1000)] = 64
 
     plugins: tuple[Text, ...] = ()
-    """Paths of Python files."""
+    """Paths of the plugins' Python files."""
     weights: dict[Text, Annotated[Number, Field(ge=0, le=1000)]] = Field(default_factory=dict)
-    """Weights by the id of a criterion or of a scorer of a plugin, instead of the default ones."""
+    """Overrides the default weights, keyed by criterion ID or plugin scorer ID."""
     top_n: Annotated[Int, Field(ge=1, le=1000)] | None = None
-    """The ranking `weighted` draws one of this many best nodes."""
+    """The `weighted` ranking picks at random among this many top-scoring nodes."""
     max_attempts: Annotated[Int, Field(ge=1, le=100)] = 3
-    """Conflicts in a row after which a resource waits before it is reconciled again."""
+    """The number of consecutive conflicts after which a resource backs off before its next reconcile."""
 
 
 class Definitions(Frozen):
     """Custom kinds, and the processes that run their definitions."""
 
     workers: Annotated[Int, Field(ge=1, le=64)] = 4
-    """Concurrent reconciles."""
+    """The maximum number of concurrent reconciles."""
     memory_mi_b: Annotated[Int, Field(alias="memoryMiB", ge=0, le=1_048_576)] = 1024
-    """Address space of each process; 0 means unlimited."""
+    """The address space limit of each process; 0 means unlimited."""
     load_seconds: Annotated[Number, Field(gt=0, le=600)] = 10
-    """Time limit for importing a file and for validating a spec."""
+    """The timeout for importing a file and for validating a spec."""
     pass_environment: tuple[Text, ...] = ()
-    """Environment variables of the server that definitions get in addition to PATH, HOME and the like."""
+    """Server environment variables to pass to definitions, in addition to standard ones such as PATH and HOME."""
     projects: dict[str, Text] = Field(default_factory=dict)
-    """The folder of each project. For `default` it is the working directory of the server, if that contains `.rm`."""
+    """Each project's directory. For `default`, it defaults to the server's working directory if that contains `.rm`."""
 
 
 class Aws(Frozen):
-    """Machines on EC2. Keys are in files of the server, or in its environment, as boto3 finds them."""
+    """EC2 settings. Credentials come from the server's files or environment, following boto3's usual lookup."""
 
     region: Text = ""
-    """The region of machines whose tier names none [default: that of the profile]."""
+    """The region for tiers that do not specify one. Defaults to the profile's region."""
     profile: Text | None = None
     credentials: Text | None = None
-    """The file of the profile."""
+    """The credentials file that contains the profile."""
     endpoint: Text | None = None
-    """The address of another server, which gets the calls to EC2, Systems Manager and the Price List API."""
+    """An alternative endpoint for calls to EC2, Systems Manager and the Price List API."""
     metadata: Text | None = None
-    """The address of the metadata service that has the credentials of this machine's role, to use these."""
+    """The address of the instance metadata service. Set it to use the credentials of this machine's role."""
 
 
 class Oci(Frozen):
-    """Machines on OCI Compute, with an API key."""
+    """OCI Compute settings, using API key authentication."""
 
     compartment: Text
-    """The OCID of the compartment of the machines."""
+    """The OCID of the compartment in which instances are launched."""
     config: Text = "~/.oci/config"
     profile: Text = "DEFAULT"
     endpoint: Text | None = None
 
 
 class Mail(Frozen):
-    """The server that delivers the mails of alerts."""
+    """The mail server that delivers alert emails."""
 
     host: Annotated[Text, Field(min_length=1)]
     port: Annotated[Int, Field(ge=1, le=65535)] = 587
     sender: Annotated[Text, Field(alias="from", min_length=3)]
-    """The address that the mails come from."""
+    """The sender address."""
     user: Text = ""
     password: SecretKey | None = None
-    """The secret with the password of the user, in the project `default`."""
+    """The secret in the `default` project that holds the user's password."""
     security: Literal["starttls", "tls", "none"] = "starttls"
-    """`starttls` encrypts if the mail server offers it."""
+    """`starttls` encrypts the connection if the mail server supports it."""
 
 
 class Experimental(Frozen):
@@ -127,7 +127,7 @@ class Experimental(Frozen):
 
 
 class ListedService(NodeServiceSpec):
-    """A node service with its name."""
+    """A node service defined in the settings: its spec plus a name."""
 
     name: JobName
 
@@ -139,55 +139,55 @@ def _check_installed(engine: Literal["store", "dbos"]) -> Literal["store", "dbos
 
 
 class Workflows(Frozen):
-    """Workflow runs of resources."""
+    """Workflow execution settings."""
 
     engine: Annotated[Literal["store", "dbos"], AfterValidator(_check_installed)] = "store"
-    """The engine of new runs. Runs stay with the engine that started them."""
+    """The engine for new runs. Existing runs stay on the engine that started them."""
     workers: Annotated[Int, Field(ge=1, le=64)] = 2
-    """Concurrent runs."""
+    """The maximum number of concurrent runs."""
 
 
 def _check_public_name(name: str) -> str:
-    """IP addresses in their usual form, as browsers send them."""
+    """Validate a name, normalizing IP addresses to the form that browsers send."""
     try:
         return str(ipaddress.ip_address(name))
     except ValueError:
         if HOST_NAME.fullmatch(name):
             return name
-    raise ValueError(f'"{name}" is not a host name or an IP address; give it without scheme, port or wildcard')
+    raise ValueError(f'"{name}" is not a host name or an IP address; omit any scheme, port or wildcard')
 
 
 class ServerSettings(Frozen):
-    """`http` and `agents` are additional addresses for clients and for agents, as HOST:PORT."""
+    """Top-level server settings. `http` and `agents` are additional HOST:PORT listeners for clients and agents."""
 
     data: Text
     store: Annotated[Text, Field(repr=False)] = ""
-    """The URL of a database on PostgreSQL; empty for SQLite in the data folder."""
+    """A PostgreSQL URL. If empty, the server uses SQLite in the data directory."""
     store_timeout_seconds: Annotated[Number, Field(ge=1, le=3600)] = 10
-    """The deadline of each call to PostgreSQL."""
+    """The timeout for each PostgreSQL call."""
     store_connections: Annotated[Int, Field(ge=4, le=256)] = 10
     """The maximum number of connections to PostgreSQL."""
     name: Annotated[Text, Field(max_length=253)] = ""
-    """The name of this server among those of a database; by default its host name."""
+    """This server's name within the cluster. Defaults to its host name."""
     peer_address: Text = ""
-    """The address of this server for the other servers; by default one of `agents`."""
+    """The address at which other servers reach this one. Defaults to one of `agents`."""
     http: tuple[Text, ...] = ()
     public_names: tuple[Annotated[Text, Field(max_length=253), AfterValidator(_check_public_name)], ...] = ()
-    """Further names and addresses at which clients reach this server, such as that of a load balancer."""
+    """Additional names and addresses at which clients reach this server, such as a load balancer's."""
     agents: tuple[Text, ...] = ()
     agent_address: Text = ""
-    """The address of this server for the agents of new machines; by default the first of `agents`."""
+    """The address at which the agents of new instances reach this server. Defaults to the first of `agents`."""
     remove_stopped_nodes_after: Annotated[Number, Field(gt=0, le=31_536_000)] = 3600
-    """Seconds for which the machine of a lost node is kept."""
+    """How long a lost node's machine is retained, in seconds."""
     pass_workers: Annotated[Int, Field(ge=1, le=256)] = 8
-    """Accepted for older files, and without effect: passes run one after the other."""
+    """Ignored, because reconciles run sequentially. Accepted for compatibility with older settings files."""
     effect_workers: Annotated[Int, Field(ge=1, le=256)] = 8
     effects: Literal["apply", "record"] = "apply"
-    """`record` stores the effects without carrying them out."""
+    """With `record`, effects are stored but not applied."""
     log: Literal["auto", "json", "text"] = "auto"
-    """`auto` means text on a terminal and JSON elsewhere."""
+    """`auto` selects text on a terminal and JSON otherwise."""
     log_level: Literal["debug", "info"] = "info"
-    """`debug` adds a line for each reconcile and each effect that succeeded."""
+    """`debug` also logs every successful reconcile and effect."""
     cadence: Cadence = Cadence()
     placement: Placement = Placement()
     definitions: Definitions = Definitions()
@@ -217,12 +217,12 @@ def read(
             merged.update(tomllib.loads(config.read_text(encoding="utf-8")))
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
             raise Invalid([FieldError(str(config), str(error))]) from error
-    given = _variables(variables)
+    overrides = _read_environment(variables)
     if isinstance(merged.get("cadence"), dict):
-        given["cadence"] = {**merged["cadence"], **given.get("cadence", {})}
-    merged.update(given)
+        overrides["cadence"] = {**merged["cadence"], **overrides.get("cadence", {})}
+    merged.update(overrides)
     merged.update({key: value for key, value in flags.items() if value not in (None, ())})
-    problems = _experiments(merged)
+    problems = _experiment_problems(merged)
     try:
         settings = parse(ServerSettings, merged, path="settings")
     except Invalid as invalid:
@@ -238,40 +238,41 @@ def _store_problems(settings: ServerSettings) -> Iterator[FieldError]:
         yield FieldError("settings.store", problem)
     if settings.store and settings.workflows.engine != "store":
         yield FieldError(
-            "settings.workflows.engine", '"dbos" keeps steps in a file of one server; use "store" with PostgreSQL'
+            "settings.workflows.engine",
+            '"dbos" stores steps in a file local to one server; use "store" with PostgreSQL',
         )
     if settings.peer_address:
         try:
             listener(settings.peer_address)
-        except AddressRefused as refused:
-            yield FieldError("settings.peerAddress", str(refused))
+        except AddressRefused as error:
+            yield FieldError("settings.peerAddress", str(error))
 
 
-def _experiments(settings: Mapping[str, Any]) -> list[FieldError]:
-    """Settings of experiments that are not enabled. They may have any shape."""
+def _experiment_problems(settings: Mapping[str, Any]) -> list[FieldError]:
+    """Report settings that belong to a disabled experiment. The input is not validated yet, so it may be malformed."""
     enabled = settings.get("experimental")
     if not settings.get("nodeServices") or (isinstance(enabled, dict) and enabled.get("nodeServices") is True):
         return []
-    message = "node services are an experiment that is not enabled"
+    message = "node services are experimental and not enabled"
     return [FieldError("settings.nodeServices", message, ENABLE, code="experimentalNotEnabled")]
 
 
-def _variables(variables: Mapping[str, str]) -> dict[str, Any]:
-    """`RM_SERVER_EFFECTWORKERS=4` sets effectWorkers, `RM_SERVER_CADENCE_KEEPDAYS=90` cadence.keepDays."""
+def _read_environment(variables: Mapping[str, str]) -> dict[str, Any]:
+    """Read settings from variables such as `RM_SERVER_EFFECTWORKERS=4` or `RM_SERVER_CADENCE_KEEPDAYS=90`."""
     known, cadences = _names(ServerSettings), _names(Cadence)
-    found: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
     for name, text in variables.items():
         if not name.startswith(PREFIX):
             continue
-        word = name.removeprefix(PREFIX)
-        key, cadence = known.get(word), cadences.get(word.removeprefix(f"{CADENCE}_"))
-        if word.startswith(f"{CADENCE}_") and cadence is not None:
-            found.setdefault("cadence", {})[cadence] = _number(text)
+        suffix = name.removeprefix(PREFIX)
+        key, cadence = known.get(suffix), cadences.get(suffix.removeprefix(f"{CADENCE}_"))
+        if suffix.startswith(f"{CADENCE}_") and cadence is not None:
+            overrides.setdefault("cadence", {})[cadence] = _number(text)
         elif key in ("http", "agents", "publicNames"):
-            found[key] = text.split(",")
-        elif key is not None and word != CADENCE:
-            found[key] = text if key == "name" else _number(text)
-    return found
+            overrides[key] = text.split(",")
+        elif key is not None and suffix != CADENCE:
+            overrides[key] = text if key == "name" else _number(text)
+    return overrides
 
 
 def _names(model: type[Frozen]) -> dict[str, str]:
@@ -279,7 +280,7 @@ def _names(model: type[Frozen]) -> dict[str, str]:
 
 
 def _number(text: str) -> int | float | str:
-    """The text itself if it is not a number."""
+    """Parse a number, or return the string unchanged if it is not one."""
     if text.isdecimal():
         return int(text)
     try:
@@ -289,12 +290,12 @@ def _number(text: str) -> int | float | str:
 
 
 def folders(projects: Mapping[str, str]) -> Folders:
-    """The folders that definitions are loaded from."""
-    found = {name: Path(path).expanduser().absolute() for name, path in projects.items()}
-    here = Path.cwd()
-    if "default" not in found and (here / ".rm").is_dir():
-        found["default"] = here
-    return Folders(user_folder(), found, Path(shipped.__file__).parent)
+    """Return the directories that definitions are loaded from."""
+    project_dirs = {name: Path(path).expanduser().absolute() for name, path in projects.items()}
+    cwd = Path.cwd()
+    if "default" not in project_dirs and (cwd / ".rm").is_dir():
+        project_dirs["default"] = cwd
+    return Folders(user_folder(), project_dirs, Path(shipped.__file__).parent)
 
 
 def user_folder() -> Path:
@@ -303,7 +304,7 @@ def user_folder() -> Path:
 
 
 def scheduling(server: ServerSettings, plugins: Sequence[Plugin] = ()) -> Scheduling:
-    """The options of the placer. Raises Invalid for the weight of an unknown criterion."""
+    """Build the placer's options. Raises Invalid if a weight refers to an unknown criterion."""
     settings, plugins = server.placement, tuple(plugins)
     known = Scheduling(plugins).criteria
     unknown = next((name for name in settings.weights if name not in known), None)

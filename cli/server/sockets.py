@@ -1,4 +1,4 @@
-"""The sockets that a server listens on."""
+"""The server's listening sockets."""
 
 from __future__ import annotations
 
@@ -10,47 +10,47 @@ import psutil
 
 from rmctl.api.listeners import Listener
 
-ANYWHERE = ("0.0.0.0", "::")  # noqa: S104 - to know them, not to bind them
+ANYWHERE = ("0.0.0.0", "::")  # noqa: S104 - only compared against, never bound
 BACKLOG = 512
 
 
 def unix_socket(path: Path) -> socket.socket:
-    """A socket that only its owner can connect to. It replaces a stale file: the caller has locked the data folder."""
+    """Listen on an owner-only socket. Any existing file is stale, because the caller holds the data directory lock."""
     path.unlink(missing_ok=True)
-    made = socket.socket(socket.AF_UNIX)
-    before = os.umask(0o177)
+    sock = socket.socket(socket.AF_UNIX)
+    old_umask = os.umask(0o177)
     try:
-        made.bind(str(path))
+        sock.bind(str(path))
     finally:
-        os.umask(before)
-    made.listen(BACKLOG)
-    return made
+        os.umask(old_umask)
+    sock.listen(BACKLOG)
+    return sock
 
 
 def tcp_socket(listener: Listener) -> socket.socket:
-    """Raises an OSError whose message contains the address."""
-    made = socket.socket(socket.AF_INET6 if ":" in listener.host else socket.AF_INET)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    """Listen on a TCP address. On failure, raises an OSError whose message includes the address."""
+    sock = socket.socket(socket.AF_INET6 if ":" in listener.host else socket.AF_INET)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
-        made.bind((listener.host, listener.port))
+        sock.bind((listener.host, listener.port))
     except OSError as error:
-        made.close()
+        sock.close()
         raise OSError(f"{listener.address}: {(error.strerror or str(error)).lower()}") from error
-    made.listen(BACKLOG)
-    return made
+    sock.listen(BACKLOG)
+    return sock
 
 
 def names_of_this_machine(listeners: list[Listener]) -> tuple[str, ...]:
-    """Host names and addresses under which clients may reach these listeners."""
+    """Return the host names and addresses at which clients may reach these listeners."""
     names = ["localhost", "127.0.0.1", "::1", socket.gethostname()]
-    for one in listeners:
-        names += _own_addresses() if one.host in ANYWHERE else [one.host]
+    for listener in listeners:
+        names += _own_addresses() if listener.host in ANYWHERE else [listener.host]
     return tuple(dict.fromkeys(name for name in names if name.isascii() and name))
 
 
 def _own_addresses() -> list[str]:
     families = (socket.AF_INET, socket.AF_INET6)
-    found = [
-        one.address for all_of_one in psutil.net_if_addrs().values() for one in all_of_one if one.family in families
+    addresses = [
+        entry.address for interface in psutil.net_if_addrs().values() for entry in interface if entry.family in families
     ]
-    return [address.partition("%")[0] for address in found]
+    return [address.partition("%")[0] for address in addresses]

@@ -21,55 +21,57 @@ from rmctl.resources.names import shown
 PATH = "/apis/rmctl/v1/definitions/workbench"
 BACKLOG = 64
 TERMINAL = ("TERM", "PYTHONBREAKPOINT")
-"""Environment variables that a definition gets here but not on the server."""
+"""Environment variables that are passed to a definition here, but not on the server."""
 
 
 def work(session: Session, kinds: Sequence[str]) -> int:
-    """Run until Ctrl-C. Raises UsageProblem if this folder has no definition of the kind."""
+    """Run until Ctrl-C. Raises UsageProblem if the current directory has no definition of the kind."""
     files = {kind: Path.cwd() / ".rm" / FOLDER / f"{kind}{SUFFIX}" for kind in kinds}
     for kind, path in files.items():
         if not path.is_file():
-            raise UsageProblem(f"--dev {kind}: no file {path}", hint=f"rmctl init resource-manager {kind}")
+            raise UsageProblem(f"--dev {kind}: {path} not found", hint=f"rmctl init resource-manager {kind}")
     if len(files) != 1:
-        raise UsageProblem("--dev allows only one kind; use another terminal for each further kind")
+        raise UsageProblem("--dev accepts only one kind; use a separate terminal for each kind")
     ((kind, path),) = files.items()
-    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, socket.socket(socket.AF_UNIX) as door:
+    with tempfile.TemporaryDirectory(prefix="rmctl-") as folder, socket.socket(socket.AF_UNIX) as listener:
         address = Path(folder) / "bench.sock"
-        door.bind(str(address))
-        door.listen(BACKLOG)
-        asked = {"kind": kind, "project": session.project, "file": str(path), "socket": str(address)}
-        session.client.send("POST", PATH, asked)
+        listener.bind(str(address))
+        listener.listen(BACKLOG)
+        request = {"kind": kind, "project": session.project, "file": str(path), "socket": str(address)}
+        session.client.send("POST", PATH, request)
         session.client.close()
-        say(f'reconciling {kind} of project "{session.project}" with {path}; Ctrl-C returns it to the server')
+        say(
+            f'reconciling {kind} in project "{session.project}" with {path}; press Ctrl-C to hand it back to the server'
+        )
         os.chdir(path.parent)  # as on the server
         try:
             while True:
-                end, _ = door.accept()
-                serve(end, path, Threads(), _print_result, _set_environment)
+                connection, _ = listener.accept()
+                serve(connection, path, Threads(), _print_result, _set_environment)
         except KeyboardInterrupt:
-            say(f"the server reconciles {kind} again")
+            say(f"the server is reconciling {kind} again")
     return 0
 
 
 def _set_environment(environment: Mapping[str, str]) -> None:
-    """Keep only the variables that the definition gets on the server, so that it cannot depend on others."""
-    kept = {name: os.environ[name] for name in TERMINAL if name in os.environ}
+    """Restrict the environment to what the definition receives on the server, so it cannot depend on anything else."""
+    preserved = {name: os.environ[name] for name in TERMINAL if name in os.environ}
     os.environ.clear()
-    os.environ.update({**environment, **kept})
+    os.environ.update({**environment, **preserved})
 
 
-def _print_result(message: Document, answer: Document) -> None:
+def _print_result(message: Document, result: Document) -> None:
     if message.get("do") != "reconcile":
         return
     metadata = message["resource"]["metadata"]
     name = shown(metadata["kind"], metadata["key"])
-    if answer.get("trace"):
-        for line in str(answer["trace"]).splitlines():
+    if result.get("trace"):
+        for line in str(result["trace"]).splitlines():
             say(line)
-    if "failed" in answer:
-        outcome = f"failed: {answer['failed']}"
-    elif answer.get("after") is None:
+    if "failed" in result:
+        outcome = f"failed: {result['failed']}"
+    elif result.get("after") is None:
         outcome = "settled"
     else:
-        outcome = f"requeued after {answer['after']:g} s"
+        outcome = f"requeued after {result['after']:g} s"
     out(f"{name} generation {metadata['generation']}: {outcome}")

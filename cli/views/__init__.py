@@ -1,1 +1,1 @@
-"""Resources as text: rows of `get`, the grid of `describe`, and YAML to edit."""
+"""Text renderings of resources: `get` rows, the `describe` grid, and editable YAML."""

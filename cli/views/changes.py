@@ -1,4 +1,4 @@
-"""The outcome of a write as lines: the fields that it leaves alone or changes, and the jobs that it interrupts."""
+"""Formats the result of a write: the fields that it retained or changed, and the jobs that it interrupts."""
 
 from __future__ import annotations
 
@@ -9,21 +9,25 @@ from typing import Any
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.documents.differences import differences
 
-WAY_OUT = "--force-conflicts applies the values of the file"
+WAY_OUT = "use --force-conflicts to apply the values in the file"
 
 
-def kept_lines(name: str, kept: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Each difference between another field manager's values and the file's, then the way to apply the latter."""
-    for one in kept:
-        manager = one.get("manager")
-        for path, stored, wanted in differences(one.get("standing"), one.get("asked"), str(one.get("field"))):
+def kept_lines(name: str, conflicts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield each conflict between the file and another field manager, followed by a hint on how to override them."""
+    for conflict in conflicts:
+        manager = conflict.get("manager")
+        for path, stored, requested in differences(
+            conflict.get("standing"), conflict.get("asked"), str(conflict.get("field"))
+        ):
             if stored is None:
-                yield safe(f"{name}: {path} stays absent, removed by {manager}; the file says {_json(wanted)}")
-            elif wanted is None:
-                yield safe(f"{name}: {path} stays, set by {manager}; the file does not have it")
+                yield safe(f"{name}: {path} remains unset (removed by {manager}); the file has {_json(requested)}")
+            elif requested is None:
+                yield safe(f"{name}: {path} remains set (by {manager}); the file omits it")
             else:
-                yield safe(f"{name}: {path} stays {_json(stored)}, set by {manager}; the file says {_json(wanted)}")
-    if kept:
+                yield safe(
+                    f"{name}: {path} remains {_json(stored)} (set by {manager}); the file has {_json(requested)}"
+                )
+    if conflicts:
         yield safe(f"{name}: {WAY_OUT}")
 
 
@@ -32,14 +36,14 @@ def _json(value: Any) -> str:
 
 
 def change_lines(item: Mapping[str, Any]) -> Iterator[str]:
-    """`targetCount: 3 → 1, …` for each changed field of a spare pool, with what it does to live spares."""
+    """Yield a line such as `targetCount: 3 → 1` per changed spare pool field, with its effect on existing spares."""
     for change in item.get("changes") or ():
         field, before, after = change.get("field"), change.get("before"), change.get("after")
         effect = ""
         if field == "shape":
             effect = ", for new spares"
         elif field == "targetCount" and after < before:
-            effect = ", spares above that end, the coldest first"
+            effect = ", excess spares are terminated, coldest first"
         yield f"{field}: {_spare_value(before)} → {_spare_value(after)}{effect}"
 
 
@@ -56,11 +60,11 @@ def _spare_value(value: object) -> str:
 
 
 def interrupted_lines(item: dict[str, Any]) -> Iterator[str]:
-    """The jobs that the change restarts, ends or deletes, and the volumes that it deletes with them."""
+    """List the jobs that a change restarts, stops or deletes, and the volumes that are deleted with them."""
     if item.get("restarts"):
         yield safe(f"restarts: {', '.join(map(str, item['restarts']))}")
     if item.get("ends"):
-        yield safe(f"ends: {', '.join(str(running.get('job')) for running in item['ends'])}")
+        yield safe(f"stops: {', '.join(str(running.get('job')) for running in item['ends'])}")
     if item.get("deletes"):
         yield safe(f"deletes: {', '.join(str(job.get('job')) for job in item['deletes'])}")
     removed = (*(item.get("ends") or ()), *(item.get("deletes") or ()))

@@ -1,4 +1,4 @@
-"""Manifests of stored resources, as YAML to edit and to compare."""
+"""Converts stored resources back to YAML manifests, for editing and diffing."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from rmctl.cli.views.wire import Document, metadata, spec
 
 
 def editable(document: Document) -> Document:
-    """Envelope, labels, annotations and spec, without the fields that the server manages."""
-    about = metadata(document)
-    kept: Document = {"name": about.get("name")}
-    if about.get("namespace"):
-        kept["project"] = about["namespace"]
-    kept |= {part: about[part] for part in ("labels", "annotations") if about.get(part)}
+    """Return the envelope, labels, annotations and spec, without any server-managed fields."""
+    stored_metadata = metadata(document)
+    user_metadata: Document = {"name": stored_metadata.get("name")}
+    if stored_metadata.get("namespace"):
+        user_metadata["project"] = stored_metadata["namespace"]
+    user_metadata |= {part: stored_metadata[part] for part in ("labels", "annotations") if stored_metadata.get(part)}
     return {
         "apiVersion": document.get("apiVersion", "rmctl/v1"),
         "kind": document.get("kind"),
-        "metadata": kept,
+        "metadata": user_metadata,
         "spec": spec(document),
     }
 
 
 def as_yaml(document: Document) -> str:
-    """Quotes strings that would be read back as another type."""
+    """Serialize as YAML, quoting strings that would otherwise be parsed as another type."""
     return dump_yaml(document, _text)
 
 
 def merge_patch(before: Any, after: Any) -> Document:
-    """The RFC 7386 patch from one object to the other: null for a removed field, lists whole."""
+    """Compute the RFC 7386 merge patch between two objects. Removed fields become null; lists are replaced whole."""
     patch: Document = {}
     for key in before.keys() | after.keys():
         old, new = before.get(key), after.get(key)
@@ -39,29 +39,29 @@ def merge_patch(before: Any, after: Any) -> Document:
             inner = merge_patch(old, new)
             if inner:
                 patch[key] = inner
-        elif key not in before or not _same(old, new):
+        elif key not in before or not _json_equal(old, new):
             patch[key] = new
     return patch
 
 
-def _same(before: Any, after: Any) -> bool:
-    """JSON equality: true is not 1, but 1.0 is 1."""
+def _json_equal(before: Any, after: Any) -> bool:
+    """Compare by JSON semantics: true does not equal 1, but 1.0 does."""
     if isinstance(before, bool) or isinstance(after, bool):
         return before is after
     if isinstance(before, dict) and isinstance(after, dict):
-        return before.keys() == after.keys() and all(_same(before[key], after[key]) for key in before)
+        return before.keys() == after.keys() and all(_json_equal(before[key], after[key]) for key in before)
     if isinstance(before, list) and isinstance(after, list):
-        return len(before) == len(after) and all(map(_same, before, after))
+        return len(before) == len(after) and all(map(_json_equal, before, after))
     return bool(before == after)
 
 
 def _text(representer: Any, text: str) -> Any:
-    """Lines become a block, and strings that look like a number, a boolean or null are quoted."""
+    """Represent multiline strings as blocks, and quote strings that look like a number, boolean or null."""
     from rmctl.resources.documents.yaml import BOOL, CONSTANT, DECIMAL, FLOAT, HEXADECIMAL, NULL, OCTAL
 
     tag = "tag:yaml.org,2002:str"
     if has_lines(text):
         return representer.represent_scalar(tag, text, style="|")
-    words = (NULL, BOOL, DECIMAL, OCTAL, HEXADECIMAL, FLOAT, CONSTANT)
-    style = '"' if any(word.fullmatch(text) for word in words) else None
+    patterns = (NULL, BOOL, DECIMAL, OCTAL, HEXADECIMAL, FLOAT, CONSTANT)
+    style = '"' if any(pattern.fullmatch(text) for pattern in patterns) else None
     return representer.represent_scalar(tag, text, style=style)

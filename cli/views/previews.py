@@ -1,4 +1,4 @@
-"""Previews as lines: the instances that a plan would launch, and the nodes that a reservation would book."""
+"""Formats previews: the instances that a plan would launch, and the nodes that a reservation would book."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rmctl.resources.quantities import format_price, format_spend
 
 
 def purchase_lines(plan: Document) -> Iterator[str]:
-    """The instances that a plan would launch, equal ones together, and what their pools would spend."""
+    """List the instances that a plan would launch, grouping identical ones, and each pool's projected spend."""
     yield from _catalog_lines(plan)
     counts = Counter(tuple(_cells(machine)) for machine in plan.get("machines") or ())
     if counts:
@@ -21,11 +21,11 @@ def purchase_lines(plan: Document) -> Iterator[str]:
             yield f"  {line}"
     for pool in plan.get("spend") or ():
         spend = format_spend(pool["planned"], pool.get("ceiling"), pool.get("unpriced") or 0)
-        yield safe(f"pool/{pool['pool']} would spend {spend}; now {format_price(pool['perHour'])}")
+        yield safe(f"pool/{pool['pool']} would spend {spend}; currently {format_price(pool['perHour'])}")
 
 
 def _catalog_lines(plan: Document) -> Iterator[str]:
-    """The types and the image that each tier of a planned pool would get."""
+    """Describe the instance types and image that each tier of a planned pool would use."""
     for catalog in plan.get("catalogs") or ():
         parts = []
         if types := catalog.get("types"):
@@ -40,21 +40,21 @@ def _catalog_lines(plan: Document) -> Iterator[str]:
 
 def _cells(machine: Document) -> tuple[str, ...]:
     price = machine.get("pricePerHour")
-    place = machine.get("zone") or machine.get("subnet") or machine.get("region")
+    location = machine.get("zone") or machine.get("subnet") or machine.get("region")
     return (
         str(machine.get("instanceType")),
         str(machine.get("launchMode")),
-        f"{machine.get('provider')}{f' in {place}' if place else ''}",
+        f"{machine.get('provider')}{f' in {location}' if location else ''}",
         f"tier {machine.get('tier')}",
-        "price not known" if price is None else f"{format_price(price)} each",
+        "price unknown" if price is None else f"{format_price(price)} each",
     )
 
 
 def preview_lines(preview: Document) -> Iterator[str]:
-    """The nodes that a reservation would book, or the reason why it must wait."""
+    """List the nodes that a reservation would book, or explain why it would have to wait."""
     candidates = preview.get("candidates") or ()
     if not preview.get("fits"):
-        yield safe(f"waits: {preview.get('reason', '')}")
+        yield safe(f"would wait: {preview.get('reason', '')}")
     rows = [(f"→ {node.get('node')}", _devices(node), _score(node)) for node in candidates]
     yield from map(safe, lines(rows))
     if preview.get("preemptible"):

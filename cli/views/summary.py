@@ -1,4 +1,4 @@
-"""The line that the server writes about each resource, read from its tables and printed as rows of `get`."""
+"""Resource summaries: parsed from the server's Table responses and printed as `get` rows."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WIDE = ("GENERATION", "ADDRESS", "LABELS")
 
 
 class Summary(NamedTuple):
-    """`document` has at least its kind and its metadata. Only a single resource has `sentence` and `facts`."""
+    """A table row. `document` has at least a kind and metadata. `sentence` and `facts` are set only for single gets."""
 
     document: Document
     ready: str
@@ -28,45 +28,45 @@ class Summary(NamedTuple):
 
     @property
     def is_problem(self) -> bool:
-        """Whether the resource is not ready, and should be: a drain under way, for one, is no problem."""
+        """True if the resource is not ready but should be. A drain in progress, for example, is not a problem."""
         return progress.is_problem(str(self.document.get("kind")), self.ready, self.reason)
 
     @property
     def is_finished(self) -> bool:
-        """Whether lists leave it out unless `--all` is given."""
+        """True if lists hide the resource unless `--all` is passed."""
         return progress.is_finished(str(self.document.get("kind")), self.reason)
 
 
-def read_table(answer: Document, kind: str) -> list[Summary]:
-    """The rows of a Table. A server that sends a list or an object instead gets plain summaries."""
-    if answer.get("kind") != "Table":
-        items = answer.get("items", [answer])
+def read_table(response: Document, kind: str) -> list[Summary]:
+    """Parse the rows of a Table. If the server sent a list or an object instead, derive plain summaries from it."""
+    if response.get("kind") != "Table":
+        items = response.get("items", [response])
         return [summarize_plainly({"apiVersion": "rmctl/v1", "kind": kind, **item}) for item in items]
-    names = [column["name"] for column in answer["columnDefinitions"]]
-    found = []
-    for row in answer["rows"]:
+    names = [column["name"] for column in response["columnDefinitions"]]
+    summaries = []
+    for row in response["rows"]:
         cells = dict(zip(names, map(str, row["cells"]), strict=True))
         document = {**row["object"], "apiVersion": "rmctl/v1", "kind": kind}
         line = (cells["Ready"], cells["Reason"], cells["Where"], cells["Detail"])
-        found.append(Summary(document, *line, str(row.get("sentence", "")), row.get("facts", ())))
-    return found
+        summaries.append(Summary(document, *line, str(row.get("sentence", "")), row.get("facts", ())))
+    return summaries
 
 
 def summarize_plainly(document: Document) -> Summary:
-    """What the Ready condition says, word for word."""
+    """Build a summary directly from the Ready condition."""
     state = ready(document)
     return Summary(document, state.status, state.reason, detail=state.message)
 
 
 def first_line(summary: Summary) -> str:
-    """The server's sentence about a resource; from an older server, its name and its detail."""
+    """Return the server's one-line summary of a resource or, for older servers, its name and detail."""
     return summary.sentence or f"{title(summary.document)}: {summary.detail or summary.reason}"
 
 
 class Layout(NamedTuple):
-    """The columns of a list. Those of `wide` need whole documents; `projects` adds a first one.
+    """The columns of a list. `wide` requires full documents; `projects` adds a leading project column.
 
-    `agents` adds the agent's version to the wide columns, for a list of nodes.
+    `agents` adds the agent version to the wide columns, for node lists.
     """
 
     wide: bool = False
@@ -85,28 +85,30 @@ class Layout(NamedTuple):
         return self.header.index("READY")
 
     def cells(self, summary: Summary, now: float) -> tuple[str, ...]:
-        """`now` in unix seconds."""
+        """Return a row's cells. `now` is in Unix seconds."""
         created = metadata(summary.document).get("creationTimestamp")
         age = format_age(now - instant(created)) if created else "-"
         project = (namespace(summary.document) or "-",) if self.projects else ()
-        left = (*project, title(summary.document), summary.ready, summary.reason, age, summary.where)
+        leading = (*project, title(summary.document), summary.ready, summary.reason, age, summary.where)
         if not self.wide:
-            return (*left, summary.detail)
+            return (*leading, summary.detail)
         agent = (str(status(summary.document).get("agentVersion") or "-"),) if self.agents else ()
-        return (*left, *_wide_cells(summary.document), *agent, summary.detail)
+        return (*leading, *_wide_cells(summary.document), *agent, summary.detail)
 
 
 def _wide_cells(document: Document) -> tuple[str, ...]:
-    """Without the labels that rmctl sets: they repeat the name, and `describe` has them."""
+    """Return the wide columns. System labels are omitted: they repeat the name, and `describe` shows them."""
     from rmctl.resources.labels import SYSTEM
 
     generation, observed = metadata(document).get("generation", 0), status(document).get("observedGeneration", 0)
-    own = (pair for pair in sorted((metadata(document).get("labels") or {}).items()) if not pair[0].startswith(SYSTEM))
-    labels = ",".join(f"{key}={value}" for key, value in own)
+    user_labels = (
+        pair for pair in sorted((metadata(document).get("labels") or {}).items()) if not pair[0].startswith(SYSTEM)
+    )
+    labels = ",".join(f"{key}={value}" for key, value in user_labels)
     return (f"{observed}/{generation}", str(status(document).get("address") or "-"), labels or "-")
 
 
-def not_ready(found: Sequence[Summary]) -> list[Document]:
-    """The resources with a problem, owned ones first: their state explains that of their owners."""
-    bad = [summary.document for summary in found if summary.is_problem]
-    return sorted(bad, key=lambda document: not metadata(document).get("ownerReferences"))
+def not_ready(summaries: Sequence[Summary]) -> list[Document]:
+    """Return the resources that have a problem. Owned resources come first, since they explain their owners' state."""
+    unready = [summary.document for summary in summaries if summary.is_problem]
+    return sorted(unready, key=lambda document: not metadata(document).get("ownerReferences"))

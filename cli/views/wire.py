@@ -1,4 +1,4 @@
-"""Access to documents in wire form that tolerates the missing fields of another server version."""
+"""Accessors for wire documents that tolerate the fields another server version may omit."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ Document = dict[str, Any]
 
 
 class World(NamedTuple):
-    """`now` in unix seconds."""
+    """A fixed current time, in Unix seconds, from which ages are computed."""
 
     now: float
 
     def since(self, text: object) -> float | None:
-        """Seconds since an instant in wire form, None if it is not one."""
+        """Return the seconds elapsed since a wire timestamp, or None if it is not a valid timestamp."""
         at = moment(text)
         return None if at is None else self.now - at
 
     def age(self, text: object) -> str:
-        """The AGE cell for an instant in wire form; a dash if it is not one."""
+        """Format the AGE cell for a wire timestamp, or a dash if it is not a valid timestamp."""
         seconds = self.since(text)
         return "-" if seconds is None else format_age(seconds)
 
 
 class Ready(NamedTuple):
-    """The Ready condition for display: Unknown while the status is behind the spec."""
+    """The Ready condition as displayed. It is Unknown while the status lags behind the spec."""
 
     status: str = "Unknown"
     reason: str = "-"
@@ -50,8 +50,8 @@ def metadata(document: Document) -> Document:
 
 
 def _mapping(document: Document, key: str) -> Document:
-    found = document.get(key)
-    return found if isinstance(found, dict) else {}
+    value = document.get(key)
+    return value if isinstance(value, dict) else {}
 
 
 def name(document: Document) -> str:
@@ -63,22 +63,22 @@ def namespace(document: Document) -> str:
 
 
 def project_and_name(document: Document) -> tuple[str, str]:
-    """The order of lists."""
+    """The sort key for lists."""
     return namespace(document), name(document)
 
 
 def title(document: Document) -> str:
-    """`kind/name` as commands take it."""
+    """Return `kind/name` in the form that commands accept."""
     return shown(str(document.get("kind", "")), str(metadata(document).get("key") or name(document)))
 
 
 def subject(record: Document) -> str:
-    """`kind/name` of the resource that an event, an effect or a run belongs to."""
+    """Return the `kind/name` of the resource that owns an event, effect or run."""
     return shown(str(record.get("kind", "")), str(record.get("resourceKey") or record.get("name", "")))
 
 
 def moment(text: object) -> float | None:
-    """Unix seconds of an instant in wire form, None if it is not one."""
+    """Parse a wire timestamp into Unix seconds, or return None if it is invalid."""
     try:
         return instant(text)
     except ValueError:
@@ -86,19 +86,19 @@ def moment(text: object) -> float | None:
 
 
 def time_of_day(text: object) -> str:
-    """In UTC, with Z; empty if `text` is not an instant."""
+    """Format a timestamp's UTC time of day with a Z suffix, or return an empty string if it is invalid."""
     at = moment(text)
     return "" if at is None else utc_time(at)
 
 
 def conditions(document: Document) -> list[Document]:
-    found = status(document).get("conditions")
-    return [condition for condition in found if isinstance(condition, dict)] if isinstance(found, list) else []
+    entries = status(document).get("conditions")
+    return [condition for condition in entries if isinstance(condition, dict)] if isinstance(entries, list) else []
 
 
 def condition(document: Document, kind: str) -> Document:
-    """Empty if the resource has no condition of that type."""
-    return next((found for found in conditions(document) if found.get("type") == kind), {})
+    """Return the condition of the given type, or an empty dict."""
+    return next((entry for entry in conditions(document) if entry.get("type") == kind), {})
 
 
 def holds(document: Document, kind: str) -> bool:
@@ -106,27 +106,27 @@ def holds(document: Document, kind: str) -> bool:
 
 
 def is_behind(document: Document) -> bool:
-    """Whether the status is about an older spec."""
+    """Return True if the status describes an older generation of the spec."""
     generation = metadata(document).get("generation", 0)
     observed = status(document).get("observedGeneration", 0)
     return isinstance(generation, int) and isinstance(observed, int) and observed < generation
 
 
 def ready(document: Document) -> Ready:
-    found = condition(document, "Ready")
-    reason, message = str(found.get("reason") or "-"), on_one_line(str(found.get("message") or ""))
+    entry = condition(document, "Ready")
+    reason, message = str(entry.get("reason") or "-"), on_one_line(str(entry.get("message") or ""))
     if metadata(document).get("deletionTimestamp") is not None:
         return Ready("False", "Deleting", message if reason in deletion.CAUSES else "")
-    if not found or is_behind(document):
+    if not entry or is_behind(document):
         return Ready()
-    return Ready(str(found.get("status", "Unknown")), reason, message)
+    return Ready(str(entry.get("status", "Unknown")), reason, message)
 
 
 def blocker(job: Document) -> Document:
-    """Empty if nothing blocks the job, or if the server is too old to report it."""
+    """Return the job's blocker, or an empty dict if there is none or the server is too old to report it."""
     return _mapping(status(job), "blocker")
 
 
 def integer(value: object) -> int:
-    """0 for anything else."""
+    """Return the value if it is an integer, otherwise 0."""
     return value if isinstance(value, int) and not isinstance(value, bool) else 0

@@ -36,25 +36,25 @@ def history(
     if output_format:
         emit(response, output_format)
         return 0
-    world = World(session.now())
+    clock = World(session.now())
     items = response.get("items", [])
-    rows = [HEADER, *(_cells(item, world) for item in items)]
+    rows = [HEADER, *(_cells(item, clock) for item in items)]
     if any(item.get("images") for item in items):
         digests = ("DIGEST", *map(_digests, items))
         rows = [(*row[:3], digest, *row[3:]) for row, digest in zip(rows, digests, strict=True)]
     out_lines(lines(rows))
-    since_expiry = world.since(response.get("restorableUntil"))
+    since_expiry = clock.since(response.get("restorableUntil"))
     if since_expiry is not None:
         advice = f"{target} is deleted; restorable for {format_duration(-since_expiry)}: rmctl undo {target}"
         say(session.scope_commands(advice))
     return 0
 
 
-def _cells(item: Item, world: World) -> tuple[str, ...]:
+def _cells(item: Item, clock: World) -> tuple[str, ...]:
     generation = item.get("generation")
     return (
         f"{generation} (current)" if item.get("present") else str(generation),
-        world.age(item.get("time")),
+        clock.age(item.get("time")),
         str(item.get("by") or "-"),
         _summarize_changes(item),
         _result(item),
