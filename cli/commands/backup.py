@@ -27,7 +27,7 @@ def backup(
     context: typer.Context,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="file to write")],
     replace: Annotated[bool, typer.Option("--replace", help="overwrite FILE if it exists")] = False,
-    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to read without a server")] = None,
+    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} to read without a server")] = None,
 ) -> int:
     """Write a verified backup of a running server. Back up DIR/secrets too; secrets cannot be restored without it."""
     session: Session = context.obj
@@ -129,7 +129,7 @@ def restore(
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="move an existing database aside")] = False,
     verify_only: Annotated[bool, typer.Option("--verify-only", help="verify the backup without restoring it")] = False,
-    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP}, to restore into")] = None,
+    store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} to restore into")] = None,
 ) -> int:
     """Verify a backup and restore it into a data directory or PostgreSQL. Stop the servers that use it first."""
     session: Session = context.obj

@@ -235,7 +235,7 @@ class Server:
             path.unlink(missing_ok=True)
 
     async def finish_work(self) -> None:
-        """Stop reconciling, and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
+        """Stop reconciling and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
         await asyncio.to_thread(self._audit.stop)

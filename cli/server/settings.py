@@ -62,7 +62,7 @@ class Placement(Frozen):
     weights: dict[Text, Annotated[Number, Field(ge=0, le=1000)]] = Field(default_factory=dict)
     """Overrides the default weights, keyed by criterion ID or plugin scorer ID."""
     top_n: Annotated[Int, Field(ge=1, le=1000)] | None = None
-    """The `weighted` ranking picks at random among this many top-scoring nodes."""
+    """The `weighted` ranking picks at random among the top N nodes."""
     max_attempts: Annotated[Int, Field(ge=1, le=100)] = 3
     """The number of consecutive conflicts after which a resource backs off before its next reconcile."""
 
