@@ -1,1 +1,1 @@
-"""How the product is reached over a wire: HTTP for people and tools, gRPC for nodes."""
+"""The network APIs: HTTP for users and tools, and gRPC for agents."""

@@ -1,4 +1,4 @@
-"""The server's own certificate authority, which signs the certificates of the server and of its users."""
+"""The built-in certificate authority, which issues server and client certificates."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER_NAME = "server.rmctl"
-"""In every server certificate, so that agents recognise the server at any address."""
+"""A SAN in every server certificate, so that agents can verify the server at any address."""
 AUTHORITY_DAYS = 3650
 SERVER_DAYS = 365
 RENEW_DAYS = 30
 BACKDATED = dt.timedelta(hours=1)
-"""For machines whose clocks are a little behind."""
+"""Allows for clock skew between machines."""
 
 
 class Signed(NamedTuple):
-    """A key and its certificate, as PEM; `der` is the certificate alone."""
+    """A PEM-encoded private key and certificate. `der` is the DER encoding of the certificate."""
 
     key: bytes
     certificate: bytes
@@ -36,29 +36,29 @@ class Signed(NamedTuple):
 
 
 class Authority:
-    """The CA of one server, kept in a folder of its own.
+    """The server's CA, stored in a dedicated directory.
 
-    The server opens it at the start, serves HTTP and gRPC with its certificate, and calls `renew` now and then; a new
-    certificate is used without a restart. `certify` signs client certificates. Agents trust the CA by its `digest`.
+    The server loads it at startup, uses its server certificate for HTTP and gRPC, and calls `renew` periodically. A
+    renewed certificate takes effect without a restart. Agents pin the CA by its `digest`.
     """
 
     def __init__(
         self, folder: Path, names: Sequence[str], *, renew_days: float = RENEW_DAYS, share: Callable[[str], str] = str
     ) -> None:
-        """`share` is offered the CA of this folder, and returns the one that all servers of the store use."""
+        """`share` is called with the local CA, and returns the CA shared by all servers that use the same store."""
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder = folder
         self._renew_days = renew_days
         self._names = tuple(dict.fromkeys((SERVER_NAME, *names)))
-        own = folder / "authority.pem"
-        known = own.read_bytes() if own.exists() else b""
-        text = share((known or b"".join(_make_authority())).decode()).encode()
-        if text != known:
-            if known:
-                own.replace(own.with_suffix(".replaced"))
-            _write_private(own, text)
-        self._key = serialization.load_pem_private_key(text, None)
-        self._certificate = x509.load_pem_x509_certificate(text)
+        ca_path = folder / "authority.pem"
+        local_pem = ca_path.read_bytes() if ca_path.exists() else b""
+        shared_pem = share((local_pem or b"".join(_generate_ca())).decode()).encode()
+        if shared_pem != local_pem:
+            if local_pem:
+                ca_path.replace(ca_path.with_suffix(".replaced"))
+            _write_private(ca_path, shared_pem)
+        self._key = serialization.load_pem_private_key(shared_pem, None)
+        self._certificate = x509.load_pem_x509_certificate(shared_pem)
         self.pem = self._certificate.public_bytes(serialization.Encoding.PEM)
         self.digest = hashlib.sha256(self._certificate.public_bytes(serialization.Encoding.DER)).hexdigest()
         _write_private(folder / "ca.pem", self.pem)
@@ -66,18 +66,18 @@ class Authority:
         self.renew()
 
     def renew(self) -> bool:
-        """Make a new server certificate if the current one expires soon or lacks a name. Returns whether it did."""
+        """Reissue the server certificate if it expires soon or is missing a name. Return True if it was reissued."""
         path = self._folder / "server.pem"
-        made = not self._is_current(path)
-        if made:
+        renewed = not self._is_current(path)
+        if renewed:
             signed = self._sign(SERVER_NAME, _general_names(self._names), ExtendedKeyUsageOID.SERVER_AUTH, SERVER_DAYS)
             _write_private(path, signed.key + signed.certificate + self.pem)
-        for context in self._contexts if made else ():
+        for context in self._contexts if renewed else ():
             context.load_cert_chain(path)
-        return made
+        return renewed
 
     def context(self) -> ssl.SSLContext:
-        """For HTTP; client certificates of this CA are accepted but not required."""
+        """Return a TLS context for HTTP. Client certificates issued by this CA are accepted but not required."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.load_cert_chain(self._folder / "server.pem")
@@ -87,40 +87,42 @@ class Authority:
         return context
 
     def grpc_credentials(self) -> grpc.ServerCredentials:
-        """For agents, which authenticate with a credential, not a certificate."""
+        """Return TLS credentials for the gRPC server. Agents authenticate with a token, not a client certificate."""
         return grpc.dynamic_ssl_server_credentials(self._configuration(), self._configuration)
 
     def certify(self, name: str, role: str, seconds: float) -> Signed:
-        """Sign a client certificate. The rights of its holder are looked up for each request, not read from it."""
+        """Issue a client certificate. Permissions are looked up on each request, not read from the certificate."""
         uri = x509.UniformResourceIdentifier(f"spiffe://rmctl/user/{name}/{role}")
         return self._sign(name, [uri], ExtendedKeyUsageOID.CLIENT_AUTH, seconds / 86400)
 
     def _configuration(self) -> grpc.ServerCertificateConfiguration:
-        text = (self._folder / "server.pem").read_bytes()
-        key, _, chain = text.partition(b"-----BEGIN CERTIFICATE-----")
+        pem = (self._folder / "server.pem").read_bytes()
+        key, _, chain = pem.partition(b"-----BEGIN CERTIFICATE-----")
         return grpc.ssl_server_certificate_configuration([(key, b"-----BEGIN CERTIFICATE-----" + chain)])
 
     def _is_current(self, path: Path) -> bool:
-        """Whether the certificate at `path` is of this CA, covers the names, and does not expire soon."""
+        """Return True if the certificate was issued by this CA, covers all names, and does not expire soon."""
         try:
             certificate = x509.load_pem_x509_certificate(path.read_bytes())
             covered = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             certificate.verify_directly_issued_by(self._certificate)
         except (OSError, ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
             return False
-        lasts = certificate.not_valid_after_utc - _now() > dt.timedelta(days=self._renew_days)
-        return lasts and set(_general_names(self._names)) <= set(covered)
+        is_fresh = certificate.not_valid_after_utc - _now() > dt.timedelta(days=self._renew_days)
+        return is_fresh and set(_general_names(self._names)) <= set(covered)
 
-    def _sign(self, common: str, names: Sequence[x509.GeneralName], use: x509.ObjectIdentifier, days: float) -> Signed:
+    def _sign(
+        self, common_name: str, names: Sequence[x509.GeneralName], usage: x509.ObjectIdentifier, days: float
+    ) -> Signed:
         key = ec.generate_private_key(ec.SECP256R1())
         assert isinstance(self._key, ec.EllipticCurvePrivateKey)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         certificate = (
-            _builder(common, days, key)
+            _builder(common_name, days, key)
             .issuer_name(self._certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
-            .add_extension(x509.ExtendedKeyUsage([use]), critical=False)
+            .add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(issuer, critical=False)
             .sign(self._key, hashes.SHA256())
@@ -133,18 +135,18 @@ class Authority:
 
 
 def _write_private(path: Path, content: bytes) -> None:
-    """Replace the file at once; only this user can read it."""
-    beside = path.with_suffix(".new")
-    beside.unlink(missing_ok=True)
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    """Atomically replace the file, making it readable only by the current user."""
+    temp_path = path.with_suffix(".new")
+    temp_path.unlink(missing_ok=True)
+    descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-    beside.replace(path)
+    temp_path.replace(path)
 
 
-def _make_authority() -> tuple[bytes, bytes]:
+def _generate_ca() -> tuple[bytes, bytes]:
     key = ec.generate_private_key(ec.SECP256R1())
     name = f"rmctl authority {os.urandom(4).hex()}"
     certificate = (
@@ -167,11 +169,11 @@ def _general_names(names: Sequence[str]) -> list[x509.GeneralName]:
     return general
 
 
-def _builder(common: str, days: float, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
+def _builder(common_name: str, days: float, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
     now = _now()
     return (
         x509.CertificateBuilder()
-        .subject_name(_common_name(common))
+        .subject_name(_common_name(common_name))
         .serial_number(x509.random_serial_number())
         .public_key(key.public_key())
         .not_valid_before(now - BACKDATED)
@@ -184,8 +186,8 @@ def _now() -> dt.datetime:
     return dt.datetime.now(dt.UTC)
 
 
-def _common_name(common: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common)])
+def _common_name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
 def _usage(*, signs: bool) -> x509.KeyUsage:

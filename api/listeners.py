@@ -1,4 +1,4 @@
-"""Addresses that a server listens on: plain text on loopback, TLS everywhere else."""
+"""Parses listen addresses: plaintext is allowed on loopback, and TLS is required everywhere else."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ PLAIN = ("http://",)
 
 
 class AddressRefused(Exception):
-    """An address that the server cannot or must not listen on."""
+    """A listen address is malformed or not allowed."""
 
 
 class Listener(NamedTuple):
-    """`host` has no brackets; port 0 means any free port."""
+    """A parsed listen address. `host` has no brackets, and port 0 selects any free port."""
 
     host: str
     port: int
@@ -33,11 +33,11 @@ def listener(text: str) -> Listener:
             tls, rest = prefix in SECURE, text.removeprefix(prefix)
     host, _, port = rest.rstrip("/").rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    wrong = not bare or not port.isascii() or not port.isdigit() or int(port) > 65535
-    if wrong or any(c in bare for c in "/@[]% ") or (":" in bare and bare == host):
-        raise AddressRefused(f'"{text}" is not HOST:PORT with a port of 1 to 65535')
+    is_malformed = not bare or not port.isascii() or not port.isdigit() or int(port) > 65535
+    if is_malformed or any(c in bare for c in "/@[]% ") or (":" in bare and bare == host):
+        raise AddressRefused(f'"{text}" is not a valid address: expected HOST:PORT, with a port from 1 to 65535')
     if text.startswith(PLAIN) and not is_loopback(bare):
-        raise AddressRefused(f'"{text}": plain HTTP is allowed on loopback only; use https://')
+        raise AddressRefused(f'"{text}": plain HTTP is only allowed on loopback; use https://')
     return Listener(bare, int(port), tls or not is_loopback(bare))
 
 

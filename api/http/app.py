@@ -1,4 +1,4 @@
-"""The HTTP application: all routes, authentication before them, and errors as a Kubernetes `Status`."""
+"""Builds the HTTP application: routes, authentication middleware and Kubernetes `Status` error responses."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _is_limited(request: Request) -> bool:
 
 
 def build(services: Services) -> Starlette:
-    """Build the application. Call `app.state.hub.close()` before the server stops, to end all open streams."""
+    """Build the application. Call `app.state.hub.close()` before shutdown to close all open streams."""
     threads = Threads(services.store)
     hub = Hub(services.store)
     metrics = Metrics(services, threads, hub)
@@ -72,7 +72,7 @@ def build(services: Services) -> Starlette:
         if isinstance(error, HTTPException) and error.status_code == 404:
             problem = Problem(404, "NotFound", f"{problem.message}: {printable(request.scope['path'])}")
         if is_page(request.url.path):
-            if problem.code == 403 and not _is_limited(request):  # most sessions only read
+            if problem.code == 403 and not _is_limited(request):  # most sessions are read-only
                 problem.hint = problem.hint or "rmctl open --act"
             return refused(request, problem, services.server)
         return messages.error_response(problem)
@@ -113,7 +113,7 @@ def build(services: Services) -> Starlette:
         *ReplayRoutes(services, threads).routes(),
         *CoreNodeRoutes(services, threads, hub).routes(),
         *CoreEventRoutes(services, threads, records).routes(),
-        *ResourceRoutes(services, threads, hub).routes(),  # last, since its paths match some of those above
+        *ResourceRoutes(services, threads, hub).routes(),  # last: its patterns overlap the routes above
     ]
     app = Starlette(
         routes=[guarded(route, refused_requests) for route in routes],

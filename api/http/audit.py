@@ -1,4 +1,4 @@
-"""The audit log: an event for every write, in its transaction, and for refused requests."""
+"""The audit log: records denied requests, and records every write in the write's own transaction."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ from rmctl.store.specs import generations
 
 SERVER = Ref("server", "server")
 SERVER_UID = "server"
-"""Events that concern no resource belong to the server, which is not a stored kind."""
+"""Events that are not about a resource are attached to the server, which is not a stored kind."""
 MAX_REASON = 1024
 FLUSH_SECONDS = 1.0
 
 log = structlog.get_logger("rmctl.audit")
 
 
-def record(tx: Tx, ref: Ref, uid: str, verb: str, *, by: str, reason: str = "", **more: Any) -> None:
-    """Record that a user did something to a resource, and the reason."""
-    events.add(tx, ref, uid, _event(verb, by, reason, more))
+def record(tx: Tx, ref: Ref, uid: str, verb: str, *, by: str, reason: str = "", **extra: Any) -> None:
+    """Record a user's action on a resource, with the reason for it."""
+    events.add(tx, ref, uid, _event(verb, by, reason, extra))
 
 
-def _event(verb: str, by: str, reason: str, more: Mapping[str, Any]) -> Event:
+def _event(verb: str, by: str, reason: str, extra: Mapping[str, Any]) -> Event:
     suffix = f": {reason}" if reason else ""
-    return Event(AUDIT, f"{printable(by)} {verb}{suffix}", payload={"verb": verb, "by": by, "reason": reason, **more})
+    return Event(AUDIT, f"{printable(by)} {verb}{suffix}", payload={"verb": verb, "by": by, "reason": reason, **extra})
 
 
-def record_server_action(tx: Tx, verb: str, *, by: str, reason: str = "", **more: Any) -> None:
-    """As `record`, for an action that concerns no single resource."""
-    record(tx, SERVER, SERVER_UID, verb, by=by, reason=reason, **more)
+def record_server_action(tx: Tx, verb: str, *, by: str, reason: str = "", **extra: Any) -> None:
+    """Like `record`, for an action that does not apply to a single resource."""
+    record(tx, SERVER, SERVER_UID, verb, by=by, reason=reason, **extra)
 
 
 def record_write(
@@ -53,10 +53,10 @@ def record_write(
     spec_moved: bool = True,
     repeats: int | None = None,
 ) -> None:
-    """Record a write, and the generation that it made in the history of the resource, with its undo guard.
+    """Audit a write, add the new generation to the resource's history, and set up its undo guard.
 
-    `outcome` is created, configured, deleted or unchanged; an unchanged resource is not recorded. `repeats` is the
-    generation that an undo went back to.
+    `outcome` is created, configured, deleted or unchanged. Nothing is recorded for an unchanged resource. `repeats` is
+    the generation that an undo rolled back to.
     """
     match outcome:
         case "unchanged":
@@ -78,51 +78,51 @@ def record_write(
 
 
 def read_reason(body: Any, *, required: bool = True) -> str:
-    """The reason in a request body. Raises a 400 problem if it is missing or too long."""
+    """Return the `reason` field of a request body. Raises a 400 problem if it is missing or too long."""
     reason = body.get("reason") if isinstance(body, dict) else None
     if reason is None and not required:
         return ""
     if not isinstance(reason, str) or not reason.strip():
         raise bad_request("reason: required", hint="the reason is stored in the audit log")
     if len(reason) > MAX_REASON:
-        raise bad_request(f"reason: at most {MAX_REASON} characters")
+        raise bad_request(f"reason: must be at most {MAX_REASON} characters")
     return reason
 
 
 class RefusedRequests:
-    """Records refused requests.
+    """Records denied requests in the audit log.
 
-    Requests without a valid token are counted and recorded together, so that strangers cannot fill the store.
+    Requests without a valid token are aggregated into one event, so that unauthenticated clients cannot fill the store.
     """
 
     def __init__(self, threads: Threads) -> None:
         self._threads = threads
-        self._unknown = 0
+        self._unauthenticated_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._writing: set[asyncio.Task[int]] = set()
 
     async def record_known(self, caller: Caller, message: str, method: str, path: str) -> None:
-        """Record the refusal of an identified caller; durable when it returns."""
+        """Record a denied request from an authenticated caller. The event is committed before this returns."""
         log.warning("refused", by=caller.name, role=caller.role, method=method, path=printable(path), reason=message)
         payload = {"by": caller.name, "role": caller.role, "method": method, "path": printable(path)}
         event = Event(AUDIT, f"refused: {message}", "Warning", payload)
         await self._threads.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event))
 
     def record_unknown(self, method: str, path: str) -> None:
-        """Record a request without a valid token."""
+        """Count a request that has no valid token. The event is written at the next flush."""
         log.warning("refused", by="unknown", method=method, path=printable(path), reason="no valid token")
-        self._unknown += 1
+        self._unauthenticated_count += 1
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(FLUSH_SECONDS, self._flush)
 
     def _flush(self) -> None:
-        calls, self._unknown, self._timer = self._unknown, 0, None
+        calls, self._unauthenticated_count, self._timer = self._unauthenticated_count, 0, None
         event = Event(AUDIT, "refused: no valid token", "Warning", {"calls": calls})
         task = asyncio.ensure_future(self._threads.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event)))
         self._writing.add(task)
-        task.add_done_callback(self._flushed)
+        task.add_done_callback(self._on_flush_done)
 
-    def _flushed(self, task: asyncio.Task[int]) -> None:
+    def _on_flush_done(self, task: asyncio.Task[int]) -> None:
         self._writing.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            log.error("writing to the audit log failed", error=str(task.exception()))
+            log.error("failed to write to the audit log", error=str(task.exception()))

@@ -1,4 +1,4 @@
-"""The envelope of a submitted document, checked field by field before its spec."""
+"""Validates the envelope of a submitted document: `apiVersion`, `kind` and `metadata`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ ANNOTATION = re.compile(
 
 @dataclass(frozen=True)
 class Submission:
-    """A document with a valid envelope. `sent` has the values that it gives to fields which only the server sets."""
+    """A document with a valid envelope. `sent` holds any values that the client sent for server-managed fields."""
 
     kind: Kind
     ref: Ref
@@ -50,18 +50,18 @@ class Submission:
 
     @property
     def owned_fields(self) -> Document:
-        """The parts that field managers can own."""
+        """The fields that are subject to field ownership."""
         return {"spec": self.spec, "labels": dict(self.labels), "annotations": dict(self.annotations)}
 
 
 def read(
     document: object, *, kind: Kind | None = None, project: str | None = None, name: str | None = None
 ) -> Submission:
-    """Read a document; `kind`, `project` and `name` are those of the request's path. Raises Invalid."""
+    """Parse a document. `kind`, `project` and `name` come from the request path. Raises Invalid."""
     if not isinstance(document, dict):
         raise Invalid([FieldError("", f"expected an object, got {spelled(document)}")])
-    errors = [_unknown(key, key, TOP_FIELDS) for key in document if key not in TOP_FIELDS]
-    found_kind = _kind(document, kind, errors)
+    errors = [_unknown_field_error(key, key, TOP_FIELDS) for key in document if key not in TOP_FIELDS]
+    resolved_kind = _kind(document, kind, errors)
     metadata = document.get("metadata")
     if metadata is None:
         metadata = {}
@@ -69,84 +69,86 @@ def read(
         errors.append(FieldError("metadata", f"expected an object, got {spelled(metadata)}"))
         metadata = {}
     errors += [
-        _unknown(f"metadata.{key}", key, METADATA_FIELDS)
+        _unknown_field_error(f"metadata.{key}", key, METADATA_FIELDS)
         for key in metadata
         if key not in METADATA_FIELDS + SERVER_FIELDS
     ]
-    found_name = _name(metadata, found_kind, name, errors)
-    found_project = _project(metadata, found_kind, project, errors)
-    labels = _texts(metadata, "labels", errors)
-    annotations = _texts(metadata, "annotations", errors)
+    resolved_name = _name(metadata, resolved_kind, name, errors)
+    resolved_project = _project(metadata, resolved_kind, project, errors)
+    labels = _string_map(metadata, "labels", errors)
+    annotations = _string_map(metadata, "annotations", errors)
     errors += _label_problems(labels)
     errors += _annotation_problems(annotations)
     version = resource_version(metadata.get("resourceVersion"), errors)
     uid = metadata.get("uid")
     if uid is not None and not isinstance(uid, str):
-        errors.append(FieldError("metadata.uid", f"expected text, got {spelled(uid)}"))
+        errors.append(FieldError("metadata.uid", f"expected a string, got {spelled(uid)}"))
     spec = document.get("spec")
     if spec is None:
         spec = {}
     if not isinstance(spec, dict):
         errors.append(FieldError("spec", f"expected an object, got {spelled(spec)}"))
-    if errors or found_kind is None:
+    if errors or resolved_kind is None:
         raise Invalid(errors)
-    spec = _with_own_names(spec, found_kind.spec.renamed_fields)
+    spec = _with_canonical_names(spec, resolved_kind.spec.renamed_fields)
     sent = {key: metadata[key] for key in SERVER_FIELDS if metadata.get(key)}
-    if found_kind.name not in BUILT_IN:
-        annotations |= _key_annotation(metadata, found_name)
+    if resolved_kind.name not in BUILT_IN:
+        annotations |= _key_annotation(metadata, resolved_name)
         sent.pop("key", None)
     if document.get("status"):
         sent["status"] = document["status"]
-    ref = Ref(found_kind.name, found_name, found_project)
-    return Submission(found_kind, ref, spec, labels, annotations, uid or None, version, sent)
+    ref = Ref(resolved_kind.name, resolved_name, resolved_project)
+    return Submission(resolved_kind, ref, spec, labels, annotations, uid or None, version, sent)
 
 
-def _with_own_names(spec: Document, renamed: Mapping[str, str]) -> Document:
-    """The fields by their own names. One that is given by both keeps them, so that the other name is refused."""
-    found = {key: new for key, new in renamed.items() if new not in spec}
-    return {found.get(key, key): value for key, value in spec.items()}
+def _with_canonical_names(spec: Document, renamed: Mapping[str, str]) -> Document:
+    """Map renamed fields to their current names. If both names are set, keep both so that the alias is rejected."""
+    renames = {key: new for key, new in renamed.items() if new not in spec}
+    return {renames.get(key, key): value for key, value in spec.items()}
 
 
 def resource_version(value: object, errors: list[FieldError]) -> int | None:
-    """The version that a write is conditional on; None if it is absent or empty."""
+    """Parse the resource version precondition of a write. Return None if it is absent or empty."""
     if value in (None, ""):
         return None
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 19:
         return int(value)
-    errors.append(FieldError("metadata.resourceVersion", "expected a string with a whole number"))
+    errors.append(FieldError("metadata.resourceVersion", "expected a string containing an integer"))
     return None
 
 
 def _kind(document: Mapping[str, Any], expected: Kind | None, errors: list[FieldError]) -> Kind | None:
-    version, word = document.get("apiVersion"), document.get("kind")
+    version, kind_name = document.get("apiVersion"), document.get("kind")
     if version is None:
         errors.append(FieldError("apiVersion", "required", f"apiVersion: {API_VERSION}", missing=True))
     elif version != API_VERSION:
         errors.append(FieldError("apiVersion", f"expected {API_VERSION}, got {quoted(version)}"))
-    if word is None:
+    if kind_name is None:
         errors.append(FieldError("kind", "required", missing=True))
         return expected
-    found = kind_of_document(word, expected) if isinstance(word, str) else None
-    if found is None:
+    kind = kind_of_document(kind_name, expected) if isinstance(kind_name, str) else None
+    if kind is None:
         names = [known.name for known in all_kinds()]
-        near = difflib.get_close_matches(word.lower(), names, n=1, cutoff=0.5) if isinstance(word, str) else []
-        guess = f" (did you mean {near[0]}?)" if near else f"; kinds: {', '.join(names)}"
-        errors.append(FieldError("kind", f"unknown kind {quoted(word)}{guess}", _custom_kind_hint(word)))
+        matches = (
+            difflib.get_close_matches(kind_name.lower(), names, n=1, cutoff=0.5) if isinstance(kind_name, str) else []
+        )
+        suggestion = f" (did you mean {matches[0]}?)" if matches else f"; valid kinds: {', '.join(names)}"
+        errors.append(FieldError("kind", f"unknown kind {quoted(kind_name)}{suggestion}", _custom_kind_hint(kind_name)))
         return expected
-    if expected is not None and found.name != expected.name:
-        errors.append(FieldError("kind", f"expected {expected.name}, got {quoted(word)}"))
-    return found
+    if expected is not None and kind.name != expected.name:
+        errors.append(FieldError("kind", f"expected {expected.name}, got {quoted(kind_name)}"))
+    return kind
 
 
-def _custom_kind_hint(word: object) -> str:
-    """The files that could define a custom kind of this name; empty if it cannot be the name of one."""
-    if not isinstance(word, str) or not KIND.fullmatch(word):
+def _custom_kind_hint(kind_name: object) -> str:
+    """Return a hint about where this custom kind could be defined, or "" if the value is not a valid kind name."""
+    if not isinstance(kind_name, str) or not KIND.fullmatch(kind_name):
         return ""
-    places = [str(place) for list_places in registry.PLACES for place in list_places()]
-    if not places:
-        return "custom kinds are known to the server only"
-    more = f" or {len(places) - MAX_PLACES} more" if len(places) > MAX_PLACES else ""
-    return f"a custom kind is defined by {word}.resource_manager.py in {', '.join(places[:MAX_PLACES])}{more}"
+    directories = [str(directory) for list_directories in registry.PLACES for directory in list_directories()]
+    if not directories:
+        return "custom kinds can only be resolved by the server"
+    more = f" or {len(directories) - MAX_PLACES} more" if len(directories) > MAX_PLACES else ""
+    return f"a custom kind is defined by {kind_name}.resource_manager.py in {', '.join(directories[:MAX_PLACES])}{more}"
 
 
 def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, errors: list[FieldError]) -> str:
@@ -159,7 +161,7 @@ def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, 
             errors.append(FieldError("metadata.name", "required", missing=True, code="emptyPoolName" if empty else ""))
         return expected or ""
     if not isinstance(name, str):
-        errors.append(FieldError("metadata.name", f"expected text, got {spelled(name)}"))
+        errors.append(FieldError("metadata.name", f"expected a string, got {spelled(name)}"))
         return ""
     if kind is not None and kind.name == "job":
         key = job_key(name)
@@ -170,25 +172,25 @@ def _name(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, 
     if problem:
         errors.append(FieldError("metadata.name", f"{problem}, got {quoted(name)}"))
     elif expected is not None and name != expected:
-        errors.append(FieldError("metadata.name", f'expected "{expected}" as in the path, got "{name}"'))
+        errors.append(FieldError("metadata.name", f'expected "{expected}" to match the URL path, got "{name}"'))
     return name
 
 
 def _custom_name(metadata: Mapping[str, Any], expected: str | None, errors: list[FieldError]) -> str:
-    """Resources of custom kinds have a key; the name on the wire is derived from it, or is the key itself."""
+    """Return the wire name of a custom resource, which is either its key or derived from its key."""
     for part in ("key", "name"):
-        given = metadata.get(part)
-        if given in (None, ""):
+        value = metadata.get(part)
+        if value in (None, ""):
             continue
-        problem = key_problem(given) if isinstance(given, str) else f"expected text, got {spelled(given)}"
+        problem = key_problem(value) if isinstance(value, str) else f"expected a string, got {spelled(value)}"
         if problem:
             errors.append(FieldError(f"metadata.{part}", problem))
             return ""
-        wire, name = wire_of(given), metadata.get("name")
-        if part == "key" and name not in (None, "", given, wire):
-            errors.append(FieldError("metadata.name", f'expected "{wire}", the name of this key; or leave it out'))
+        wire, name = wire_of(value), metadata.get("name")
+        if part == "key" and name not in (None, "", value, wire):
+            errors.append(FieldError("metadata.name", f'must be omitted, or be "{wire}" to match metadata.key'))
         elif expected is not None and wire != expected:
-            errors.append(FieldError(f"metadata.{part}", f'expected "{expected}" as in the path, got "{wire}"'))
+            errors.append(FieldError(f"metadata.{part}", f'expected "{expected}" to match the URL path, got "{wire}"'))
         return wire
     if expected is None:
         errors.append(FieldError("metadata.name", "required", missing=True))
@@ -196,13 +198,13 @@ def _custom_name(metadata: Mapping[str, Any], expected: str | None, errors: list
 
 
 def _key_annotation(metadata: Mapping[str, Any], name: str) -> dict[str, str]:
-    """The annotation that stores the key if it differs from the name."""
+    """Return the annotation that stores the key, if the key differs from the name."""
     key = metadata.get("key") or metadata.get("name")
     return {KEY_ANNOTATION: key} if isinstance(key, str) and key != name else {}
 
 
 def _project(metadata: Mapping[str, Any], kind: Kind | None, expected: str | None, errors: list[FieldError]) -> str:
-    """Empty for cluster-wide kinds, even if the client sent a namespace."""
+    """Return the project, or "" for a cluster-scoped kind even if the client sent a namespace."""
     if kind is not None and not kind.namespaced:
         return ""
     project = None
@@ -210,7 +212,7 @@ def _project(metadata: Mapping[str, Any], kind: Kind | None, expected: str | Non
         value = metadata.get(key)
         if value in (None, ""):
             continue
-        problem = label_problem(value) if isinstance(value, str) else f"expected text, got {spelled(value)}"
+        problem = label_problem(value) if isinstance(value, str) else f"expected a string, got {spelled(value)}"
         if problem:
             errors.append(FieldError(f"metadata.{key}", problem))
         elif value != (project or expected or value):
@@ -219,21 +221,23 @@ def _project(metadata: Mapping[str, Any], kind: Kind | None, expected: str | Non
     return str(expected or project or DEFAULT_PROJECT)
 
 
-def _texts(metadata: Mapping[str, Any], name: str, errors: list[FieldError]) -> dict[str, str]:
-    texts = metadata.get(name)
-    if texts is None:
+def _string_map(metadata: Mapping[str, Any], name: str, errors: list[FieldError]) -> dict[str, str]:
+    mapping = metadata.get(name)
+    if mapping is None:
         return {}
-    if not isinstance(texts, dict):
-        errors.append(FieldError(f"metadata.{name}", f"expected an object, got {spelled(texts)}"))
+    if not isinstance(mapping, dict):
+        errors.append(FieldError(f"metadata.{name}", f"expected an object, got {spelled(mapping)}"))
         return {}
-    wrong = [key for key, value in texts.items() if not isinstance(value, str) and value is not None]
-    errors += [FieldError(f"metadata.{name}.{key}", f"expected text, got {spelled(texts[key])}") for key in wrong]
-    return {key: value for key, value in texts.items() if isinstance(value, str)}
+    invalid_keys = [key for key, value in mapping.items() if not isinstance(value, str) and value is not None]
+    errors += [
+        FieldError(f"metadata.{name}.{key}", f"expected a string, got {spelled(mapping[key])}") for key in invalid_keys
+    ]
+    return {key: value for key, value in mapping.items() if isinstance(value, str)}
 
 
 def _label_problems(labels: Mapping[str, str]) -> Iterable[FieldError]:
     if len(labels) > MAX_LABELS:
-        yield FieldError("metadata.labels", f"at most {MAX_LABELS} labels, got {len(labels)}")
+        yield FieldError("metadata.labels", f"must have at most {MAX_LABELS} labels, got {len(labels)}")
     for key, value in labels.items():
         problem = pair_problem(key, value)
         if problem is not None and not (key.startswith(SYSTEM) and value == "*"):
@@ -245,10 +249,10 @@ def _annotation_problems(annotations: Mapping[str, str]) -> Iterable[FieldError]
         if not ANNOTATION.fullmatch(key):
             yield FieldError(f"metadata.annotations.{printable(key)}", label_key_problem(key))
     if sum(len(key.encode()) + len(value.encode()) for key, value in annotations.items()) > MAX_ANNOTATION_BYTES:
-        yield FieldError("metadata.annotations", f"at most {MAX_ANNOTATION_BYTES} bytes in all (256 KiB)")
+        yield FieldError("metadata.annotations", f"total size must be at most {MAX_ANNOTATION_BYTES} bytes (256 KiB)")
 
 
-def _unknown(path: str, key: str, known: Iterable[str]) -> FieldError:
-    near = difflib.get_close_matches(key, list(known), n=1, cutoff=0.6)
-    guess = f" (did you mean {near[0]}?)" if near else ""
-    return FieldError(printable(path), f"unknown field {printable(path)}{guess}", unknown=True)
+def _unknown_field_error(path: str, key: str, known: Iterable[str]) -> FieldError:
+    matches = difflib.get_close_matches(key, list(known), n=1, cutoff=0.6)
+    suggestion = f" (did you mean {matches[0]}?)" if matches else ""
+    return FieldError(printable(path), f"unknown field {printable(path)}{suggestion}", unknown=True)

@@ -1,4 +1,4 @@
-"""The checks that run before every route: role, projects and dry run, as the table in `roles` declares them."""
+"""Enforces the role, project and dry-run rules declared in `roles` before every route."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ SAFE_METHODS = ("GET", "HEAD")
 
 
 def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
-    """The same route behind its checks.
+    """Wrap a route in its access checks.
 
-    A route that `roles` does not list is for admins only, is closed to limited tokens, and refuses dry runs.
+    A route that is not listed in `roles` is admin-only, denies project-scoped tokens, and rejects dry runs.
     """
     endpoint: Endpoint = route.endpoint
 
@@ -33,7 +33,7 @@ def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
     async def checked(request: Request) -> Response:
         permission = roles.need(route.path, request.method)
         if route.path in roles.OPEN:
-            await _check_dry_run(request, permission, in_body=False)  # the body of a webhook is its sender's
+            await _check_dry_run(request, permission, in_body=False)  # a webhook's body is sender-defined
             return await endpoint(request)
         caller = messages.caller(request)
         try:
@@ -48,7 +48,7 @@ def guarded(route: Route, refused_requests: RefusedRequests) -> Route:
 
 
 def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], query: Mapping[str, str]) -> None:
-    """Raises Denied. `path` and `query` are the parameters of the request."""
+    """Check the caller's access, given the request's path and query parameters. Raises Denied."""
     plural = printable(path.get("plural", ""))
     if not roles.allows(caller, permission):
         raise roles.refusal(caller, permission, plural)
@@ -57,11 +57,11 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
     if permission.reach is Reach.FLEET:
         raise projects.refusal(caller, permission.action(plural))
     if permission.reach is Reach.FILTERED:
-        # The route filters in any case. This only turns a confusingly empty list into an error.
+        # The route always filters its results. This check only turns a confusingly empty list into an error.
         subject = kind_named(query.get("for", "").partition("/")[0])
-        named = path.get("project") or (query.get("project") if subject is None or subject.namespaced else None)
-        if named:
-            projects.check_project(caller, named)
+        project = path.get("project") or (query.get("project") if subject is None or subject.namespaced else None)
+        if project:
+            projects.check_project(caller, project)
         return
     kind = kind_of_plural(path["plural"]) if "plural" in path else kind_named(path.get("kind", ""))
     if kind is not None and not kind.namespaced:
@@ -74,21 +74,21 @@ def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], q
 
 
 async def _check_dry_run(request: Request, permission: Permission, *, in_body: bool) -> None:
-    """Raises a 400 problem if the request asks for a dry run, and the route would carry it out for real."""
+    """Raise a 400 problem if a dry run is requested on a route that does not support dry runs."""
     if request.method in SAFE_METHODS:
         return
     values = request.query_params.getlist("dryRun")
     if len(set(values)) > 1:
-        raise bad_request("dryRun: given more than once, with different values")
-    if not permission.dry_run and (any(values) or (in_body and await _body_asks_for_dry_run(request))):
+        raise bad_request("dryRun: specified more than once with conflicting values")
+    if not permission.dry_run and (any(values) or (in_body and await _body_requests_dry_run(request))):
         raise bad_request(
             f"dryRun: {request.method} {printable(request.url.path)} does not support dry runs; nothing was changed",
-            hint="omit dryRun to carry out the request",
+            hint="omit dryRun to execute the request",
         )
 
 
-async def _body_asks_for_dry_run(request: Request) -> bool:
-    """kubectl sends the option in the body of a DELETE, and several routes ignore unknown fields."""
+async def _body_requests_dry_run(request: Request) -> bool:
+    """Detect `dryRun` in the body: kubectl sends it there for a DELETE, and several routes ignore unknown fields."""
     body = await messages.body(request)
     if b"dryRun" not in body:
         return False

@@ -1,4 +1,4 @@
-"""Request bodies as JSON and as YAML."""
+"""Parses JSON and YAML request bodies."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from rmctl.resources.documents.yaml import yaml_value
 
 
 def load_json(body: bytes) -> Any:
-    """The value of a body. Raises a 400 problem that names line, column and field."""
+    """Parse a JSON body. Raises a 400 problem that gives the line, column and field."""
     return _load(body, json_value)
 
 
 def load_yaml(body: bytes) -> Any:
-    """The value of a body of one YAML document, which may be JSON. Raises a 400 problem like `load_json`."""
+    """Parse a body that contains a single YAML (or JSON) document. Raises a 400 problem like `load_json`."""
     return _load(body, yaml_value)
 
 
@@ -27,7 +27,7 @@ def _load(body: bytes, read: Callable[[str], Any]) -> Any:
     except NotUtf8 as error:
         raise bad_request(str(error)) from None
     if not text.strip():
-        raise bad_request("empty body")
+        raise bad_request("the request body is empty")
     try:
         return read(text)
     except Malformed as error:

@@ -1,7 +1,7 @@
-"""Keeps quiet responses alive behind a load balancer that closes idle connections.
+"""Keeps idle responses alive behind a load balancer that closes idle connections.
 
-Filler bytes would corrupt the response for a client that does not expect them. So a client asks for them, with the
-header `Rmctl-Keepalive: SECONDS`, and a response that may contain some has the header `Rmctl-Keepalive-Mark`.
+Filler bytes would corrupt the response for a client that does not expect them, so clients opt in with the header
+`Rmctl-Keepalive: SECONDS`. A response that may contain filler has the header `Rmctl-Keepalive-Mark`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MIN_SECONDS, MAX_SECONDS = 0.1, 3600.0
 
 
 def requested_interval(request: Request) -> float | None:
-    """In seconds; None if the client has not asked for keepalives. Raises a 400 problem."""
+    """Return the keepalive interval in seconds, or None if the client did not opt in. Raises a 400 problem."""
     text = request.headers.get(INTERVAL_HEADER)
     if text is None:
         return None
@@ -34,7 +34,7 @@ def requested_interval(request: Request) -> float | None:
     except ValueError:
         seconds = math.nan
     if not MIN_SECONDS <= seconds <= MAX_SECONDS:
-        expected = f"expected seconds from {MIN_SECONDS:g} to {MAX_SECONDS:g}"
+        expected = f"expected a number of seconds from {MIN_SECONDS:g} to {MAX_SECONDS:g}"
         raise bad_request(f'{INTERVAL_HEADER}: {expected}, got "{printable(text)}"')
     return seconds
 
@@ -42,17 +42,17 @@ def requested_interval(request: Request) -> float | None:
 def stream(
     parts: AsyncGenerator[bytes, None], interval: float | None, media_type: str, headers: Mapping[str, str]
 ) -> Response:
-    """After each quiet interval it sends a random word and a newline, even in the middle of a line."""
+    """Stream the chunks, sending a random marker and a newline after each idle interval, even mid-line."""
     if interval is not None:
         mark = secrets.token_hex(16)
-        parts, headers = _fill(parts, interval, f"{mark}\n".encode()), {**headers, MARK_HEADER: mark}
+        parts, headers = _with_filler(parts, interval, f"{mark}\n".encode()), {**headers, MARK_HEADER: mark}
     return StreamingResponse(parts, media_type=media_type, headers=headers)
 
 
 async def respond(work: Awaitable[Response], interval: float | None) -> Response:
-    """The JSON response of `work`. If it takes longer than the interval, empty lines precede it.
+    """Return the JSON response from `work`, preceded by blank lines if it takes longer than `interval`.
 
-    The status code is then 200 in any case, and a failure is recognisable only by its body, a `Status`.
+    In that case the status code is always 200, and a failure can be detected only by its `Status` body.
     """
     if interval is None:
         return await work
@@ -68,17 +68,21 @@ async def respond(work: Awaitable[Response], interval: float | None) -> Response
             response = messages.error_response(messages.problem_of(error))
         yield bytes(response.body)
 
-    return StreamingResponse(_fill(body(), interval, b"\n"), media_type=messages.JSON, headers={MARK_HEADER: "newline"})
+    return StreamingResponse(
+        _with_filler(body(), interval, b"\n"), media_type=messages.JSON, headers={MARK_HEADER: "newline"}
+    )
 
 
-async def _fill(parts: AsyncGenerator[bytes, None], interval: float, filler: bytes) -> AsyncGenerator[bytes, None]:
+async def _with_filler(
+    parts: AsyncGenerator[bytes, None], interval: float, filler: bytes
+) -> AsyncGenerator[bytes, None]:
     while True:
-        upcoming = asyncio.ensure_future(anext(parts, None))
+        next_part = asyncio.ensure_future(anext(parts, None))
         try:
-            while not (await asyncio.wait({upcoming}, timeout=interval))[0]:
+            while not (await asyncio.wait({next_part}, timeout=interval))[0]:
                 yield filler
         finally:
-            upcoming.cancel()
-        if (part := upcoming.result()) is None:
+            next_part.cancel()
+        if (part := next_part.result()) is None:
             return
         yield part

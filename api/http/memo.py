@@ -1,4 +1,4 @@
-"""Carries the expensive results of a rehearsal over to the real write, which then holds the writer only briefly."""
+"""Caches expensive results from a dry run, so that the real write holds the writer only briefly."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rmctl.controllers.admission import Lookups
 
 T = TypeVar("T")
 Reads = dict[tuple[str, tuple[Hashable, ...]], object]
-"""The result of each lookup, by method and arguments."""
+"""The result of each lookup, keyed by method and arguments."""
 
 
 class _Entry(NamedTuple):
@@ -19,31 +19,31 @@ class _Entry(NamedTuple):
 
 
 class Memo:
-    """The results of one request. A result is reused only if its inputs and every lookup that it made are unchanged."""
+    """A per-request cache. A result is reused only if its inputs and all of its lookups are unchanged."""
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, _Entry] = {}
 
     def recall(self, key: Hashable, inputs: object, lookups: Lookups, compute: Callable[[Lookups], T]) -> T:
-        """The result of `compute`, which the caller must not modify. Exceptions are not remembered."""
+        """Return the cached result, or call `compute`. Do not modify the result. Exceptions are not cached."""
         entry = self._entries.get(key)
-        if entry is None or entry.inputs != inputs or not _still_hold(entry.reads, lookups):
+        if entry is None or entry.inputs != inputs or not _reads_unchanged(entry.reads, lookups):
             recorder = _Recorder(lookups)
             entry = self._entries[key] = _Entry(inputs, recorder.reads, compute(cast("Lookups", recorder)))
         return cast("T", entry.result)
 
     def holds(self, key: Hashable, lookups: Lookups) -> bool:
-        """Whether the lookups behind a result are unchanged. True if there is no such result."""
+        """Return True if the lookups behind a cached result are unchanged, or if `key` is not cached."""
         entry = self._entries.get(key)
-        return entry is None or _still_hold(entry.reads, lookups)
+        return entry is None or _reads_unchanged(entry.reads, lookups)
 
 
-def _still_hold(reads: Reads, lookups: Lookups) -> bool:
+def _reads_unchanged(reads: Reads, lookups: Lookups) -> bool:
     return all(getattr(lookups, method)(*arguments) == result for (method, arguments), result in reads.items())
 
 
 class _Recorder:
-    """Forwards every method of Lookups, so that a new lookup is recorded without further work."""
+    """Proxies every `Lookups` method, so that newly added lookups are recorded automatically."""
 
     def __init__(self, lookups: Lookups) -> None:
         self._lookups = lookups

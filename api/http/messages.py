@@ -1,4 +1,4 @@
-"""Reading of request bodies, and JSON responses with their warnings and errors."""
+"""Reads request bodies and builds JSON responses, including warnings and errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _parser = ThreadPoolExecutor(1, "http-parse")
 
 
 async def body(request: Request) -> bytes:
-    """The whole body. Raises a 413 problem instead of reading more than the limit."""
+    """Return the request body. Raises a 413 problem as soon as it exceeds the size limit."""
     if not hasattr(request.state, "body"):
         request.state.body = await _read_body(request)
     received: bytes = request.state.body
@@ -44,7 +44,7 @@ async def _read_body(request: Request) -> bytes:
     too_large = Problem(
         413,
         "RequestEntityTooLarge",
-        f"the request is larger than {MAX_BODY_BYTES} bytes; the spec of one resource may have 1048576 bytes (1 MiB)",
+        f"the request body exceeds {MAX_BODY_BYTES} bytes; each resource's spec is limited to 1048576 bytes (1 MiB)",
     )
     length = request.headers.get("content-length", "")
     if length.isdigit() and int(length) > MAX_BODY_BYTES:
@@ -60,13 +60,13 @@ async def _read_body(request: Request) -> bytes:
 
 
 async def document(request: Request) -> Any:
-    """The body as JSON, or as YAML if its media type says so. Raises a problem."""
+    """Parse the body as JSON or YAML, according to its media type. Raises Problem."""
     media = document_media(request)
     return await parse(await body(request), media)
 
 
 def document_media(request: Request) -> str:
-    """JSON or YAML. Raises a 415 problem."""
+    """Return the body's media type, JSON or YAML. Raises a 415 problem for any other type."""
     media = media_type(request) or JSON
     if media not in (JSON, YAML):
         raise unsupported_media(media, (JSON, YAML))
@@ -74,29 +74,29 @@ def document_media(request: Request) -> str:
 
 
 def load(data: bytes, media: str) -> Any:
-    """The value of a body, which is JSON unless `media` is YAML. Raises a 400 problem."""
+    """Parse a body as JSON, or as YAML if `media` is YAML. Raises a 400 problem."""
     return json_yaml.load_yaml(data) if media == YAML else json_yaml.load_json(data)
 
 
 async def parse(data: bytes, media: str = JSON) -> Any:
-    """Like `load`, without blocking the event loop."""
+    """Like `load`, but does not block the event loop."""
     return await parse_with(partial(load, media=media), data)
 
 
 async def parse_with(read: Callable[[bytes], T], data: bytes) -> T:
-    """Large bodies are parsed one at a time in a thread, since the event loop also serves the agents."""
+    """Parse `data` with `read`. Large bodies are parsed serially in a thread, as the event loop also serves agents."""
     if len(data) <= MAX_INLINE_BYTES:
         return read(data)
     return await asyncio.get_running_loop().run_in_executor(_parser, read, data)
 
 
 def check_fields(content: Any, known: Sequence[str]) -> None:
-    """Raises a 400 problem unless a parsed body is an object with only these fields."""
+    """Raise a 400 problem unless the parsed body is an object that contains only known fields."""
     if not isinstance(content, dict):
         raise bad_request(f"expected an object, got {spelled(content)}")
     unknown = next((key for key in content if key not in known), None)
     if unknown is not None:
-        raise bad_request(f"unknown field {printable(unknown)}; the fields are {', '.join(known)}")
+        raise bad_request(f"unknown field {printable(unknown)}; valid fields: {', '.join(known)}")
 
 
 def media_type(request: Request) -> str:
@@ -104,7 +104,7 @@ def media_type(request: Request) -> str:
 
 
 def json_response(content: Any, status: int = 200, *, warnings: Iterable[str] = ()) -> Response:
-    """A JSON response with a Warning header for each warning."""
+    """Return a JSON response with one Warning header per warning."""
     return _response(dumps(content).encode() + b"\n", status, warnings)
 
 
@@ -119,7 +119,7 @@ def with_warnings(response: Response, warnings: Iterable[str]) -> Response:
 
 
 def list_response(envelope: dict[str, Any], items: Iterable[str], *, warnings: Iterable[str] = ()) -> Response:
-    """The response `{**envelope, "items": items}`; the items are JSON texts."""
+    """Return `{**envelope, "items": items}` as a response. The items must already be JSON-encoded."""
     text = f'{dumps(envelope)[:-1]},"items":[{",".join(items)}]}}\n'
     return _response(text.encode(), 200, warnings)
 
@@ -134,21 +134,21 @@ def error_response(problem: Problem) -> Response:
 
 
 def caller(request: Request) -> Caller:
-    """The caller that AuthMiddleware identified."""
+    """Return the caller authenticated by AuthMiddleware."""
     identified: Caller = request.state.caller
     return identified
 
 
 def problem_of(error: Exception) -> Problem:
-    """The problem for any error; an unexpected one becomes a 500 without details."""
-    known = translate(error)
-    if known is not None:
-        return known
+    """Convert any error to a Problem. An unexpected error becomes a 500 with no details."""
+    problem = translate(error)
+    if problem is not None:
+        return problem
     match error:
         case HTTPException(status_code=404):
-            return Problem(404, "NotFound", "there is nothing at this path")
+            return Problem(404, "NotFound", "path not found")
         case HTTPException(status_code=405):
-            return Problem(405, "MethodNotAllowed", "this path does not support the method")
+            return Problem(405, "MethodNotAllowed", "method not allowed for this path")
         case HTTPException():
             return Problem(error.status_code, "BadRequest", printable(str(error.detail)))
         case TooLarge():
@@ -160,11 +160,11 @@ def problem_of(error: Exception) -> Problem:
         case Corrupt(ref=ref):
             return Problem(503, "CorruptRow", f"{display_name(ref)}: {CORRUPT}", ref=ref, hint=recovery_hint(ref))
         case Stopped():
-            return Problem(503, "ServiceUnavailable", "this server is stopping", retry_after=1)
+            return Problem(503, "ServiceUnavailable", "the server is shutting down", retry_after=1)
         case StoreError():
             return Problem(503, "ServiceUnavailable", str(error), retry_after=1)
         case _:
-            return Problem(500, "InternalError", "internal error; the log of the server has the details")
+            return Problem(500, "InternalError", "internal error; see the server log for details")
 
 
 def dumps(content: Any) -> str:

@@ -1,4 +1,4 @@
-"""`/metrics` in the Prometheus text format, and the counters behind it."""
+"""Serves `/metrics` in the Prometheus text format, and maintains its counters."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from rmctl.store.store import Store
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 POOL_GAUGES = (
     ("rm_pool_nodes", "Nodes in a pool.", "node_count"),
-    ("rm_pool_live_spares", "Running spare nodes in a pool that are not in use.", "live_spares"),
-    ("rm_pool_spare_target", "Spare nodes that a pool should have.", "spare_target"),
-    ("rm_pool_used_capacity_fraction", "Claimed fraction of the capacity of a pool.", "used_capacity_fraction"),
-    ("rm_pool_waiting_jobs", "Jobs that wait for capacity in a pool.", "waiting_jobs"),
+    ("rm_pool_live_spares", "Running, unused spare nodes in a pool.", "live_spares"),
+    ("rm_pool_spare_target", "Desired number of spare nodes in a pool.", "spare_target"),
+    ("rm_pool_used_capacity_fraction", "Fraction of a pool's capacity that is allocated.", "used_capacity_fraction"),
+    ("rm_pool_waiting_jobs", "Jobs waiting for capacity in a pool.", "waiting_jobs"),
 )
 COUNTERS = {
-    "rm_placements_attempted_total": "Searches for a place for a job.",
-    "rm_placements_succeeded_total": "Starts that a node or cloud has accepted.",
-    "rm_placements_failed_total": "Searches that found no place.",
-    "rm_placements_dispatch_failed_total": "Starts that failed on the way to a node or cloud.",
-    "rm_jobs_rejected_total": "Starts that a node refused.",
-    "rm_jobs_dropped_total": "Jobs that were given up, other than by the restart limit of an essential job.",
-    "rm_bundles_broken_total": "Bundles that broke because an essential job was given up.",
-    "rm_nodes_lost_total": "Nodes that were silent for so long that their jobs were started elsewhere.",
-    "rm_nodes_interrupted_total": "Notices that a machine will be taken away.",
-    "rm_reconcile_failures_total": "Passes that failed with an error.",
-    "rm_alerts_failed_total": "Messages of alerts that could not be delivered.",
+    "rm_placements_attempted_total": "Job placement attempts.",
+    "rm_placements_succeeded_total": "Job starts accepted by a node or cloud.",
+    "rm_placements_failed_total": "Placement attempts that found no suitable node.",
+    "rm_placements_dispatch_failed_total": "Job starts that could not be dispatched to a node or cloud.",
+    "rm_jobs_rejected_total": "Job starts rejected by a node.",
+    "rm_jobs_dropped_total": "Jobs that failed permanently, excluding essential jobs that hit their restart limit.",
+    "rm_bundles_broken_total": "Bundles marked as broken because an essential job failed permanently.",
+    "rm_nodes_lost_total": "Unresponsive nodes that were declared lost and had their jobs rescheduled.",
+    "rm_nodes_interrupted_total": "Interruption notices for machines that are about to be reclaimed.",
+    "rm_reconcile_failures_total": "Reconciles that failed with an error.",
+    "rm_alerts_failed_total": "Alert notifications that could not be delivered.",
 }
 BY_EVENT = {
     "PlacementFailed": ("rm_placements_attempted_total", "rm_placements_failed_total"),
@@ -61,7 +61,7 @@ REFUSED_BY_AGENT = "JOB_REJECTED"
 
 
 class Metrics:
-    """The route `/metrics`, and the count of HTTP responses."""
+    """Serves `/metrics` and counts HTTP responses."""
 
     def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
         self._services = services
@@ -71,11 +71,11 @@ class Metrics:
         self._requests = Counter(
             "rm_http_requests", "Responses by method and status code.", ("method", "code"), registry=self._registry
         )
-        started = Gauge("rm_start_time_seconds", "Start time of this server in unix seconds.", registry=self._registry)
+        started = Gauge("rm_start_time_seconds", "Server start time, in Unix seconds.", registry=self._registry)
         started.set(services.server.started_at)
-        ready = Gauge("rm_ready", "1 while the server is ready.", registry=self._registry)
+        ready = Gauge("rm_ready", "1 if the server is ready, otherwise 0.", registry=self._registry)
         ready.set_function(lambda: float(services.ready()))
-        streams = Gauge("rm_http_streams", "Open watches and followed logs.", registry=self._registry)
+        streams = Gauge("rm_http_streams", "Open watch and log streams.", registry=self._registry)
         streams.set_function(lambda: hub.open_streams)
         self._moves = MoveMetrics(services.store, self._registry)
 
@@ -83,39 +83,49 @@ class Metrics:
         return [Route("/metrics", self.show, methods=["GET"])]
 
     def count(self, method: str, code: int) -> None:
-        known = method if method in ("GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS") else "other"
-        self._requests.labels(known, str(code)).inc()
+        label = method if method in ("GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS") else "other"
+        self._requests.labels(label, str(code)).inc()
 
     async def show(self, _request: Request) -> Response:
         metrics = await self._threads.read(lambda tx: list(store_metrics(tx, self._services.status_index.read(tx))))
         metrics += self._counters.metrics()
         registry = CollectorRegistry()
-        registry.register(_Collected(metrics))
+        registry.register(_StaticCollector(metrics))
         return Response(generate_latest(registry) + generate_latest(self._registry), media_type=CONTENT_TYPE)
 
 
 class Counters:
-    """Counts what has happened since the start of this server, from the notifications of the store."""
+    """Counters since server startup, updated from store notifications."""
 
     def __init__(self, store: Store) -> None:
         self._counts = dict.fromkeys(COUNTERS, 0)
         self._restarts = dict.fromkeys(RESTART_CAUSES, 0)
         self._lock = threading.Lock()
-        store.subscribe(self._committed)
+        store.subscribe(self._on_commit)
 
     def metrics(self) -> Iterator[Metric]:
         with self._lock:
             counts, restarts = dict(self._counts), dict(self._restarts)
-        for name, number in counts.items():
-            yield CounterMetricFamily(name, COUNTERS[name], value=number)
+        for name, count in counts.items():
+            yield CounterMetricFamily(name, COUNTERS[name], value=count)
         family = CounterMetricFamily("rm_job_restarts", "Restarts of jobs by cause.", labels=("cause",))
-        for cause, number in restarts.items():
-            family.add_metric((cause,), number)
+        for cause, count in restarts.items():
+            family.add_metric((cause,), count)
         yield family
 
-    def _committed(self, notes: Sequence[object]) -> None:
-        names = [name for note in notes if type(note) in COUNTED for name in counter_names(note)]
-        causes = [cause for note in notes if isinstance(note, ResourceWritten) for cause in restart_causes(note)]
+    def _on_commit(self, notifications: Sequence[object]) -> None:
+        names = [
+            name
+            for notification in notifications
+            if type(notification) in COUNTED
+            for name in counter_names(notification)
+        ]
+        causes = [
+            cause
+            for notification in notifications
+            if isinstance(notification, ResourceWritten)
+            for cause in restart_causes(notification)
+        ]
         if names or causes:
             with self._lock:
                 for name in names:
@@ -124,12 +134,13 @@ class Counters:
                     self._restarts[cause] += 1
 
 
-def counter_names(note: object) -> tuple[str, ...]:
-    """The counters that a notification increments.
+def counter_names(notification: object) -> tuple[str, ...]:
+    """Return the names of the counters that a notification increments.
 
-    A placement is attempted when capacity is claimed or none is found. It succeeds when the agent accepts the start.
+    A placement counts as attempted when capacity is allocated or no node fits, and as succeeded when the agent accepts
+    the start request.
     """
-    match note:
+    match notification:
         case Reserved():
             return ("rm_placements_attempted_total",)
         case EventRecorded(type=type_):
@@ -137,15 +148,15 @@ def counter_names(note: object) -> tuple[str, ...]:
         case EffectFinished(kind=kind, state="applied") if kind in DISPATCHES:
             return ("rm_placements_succeeded_total",)
         case EffectFinished(kind=kind, state="rejected", code=code) if kind in DISPATCHES and code != "cancelled":
-            refused = code.startswith(REFUSED_BY_AGENT)
-            return ("rm_jobs_rejected_total",) if refused else ("rm_placements_dispatch_failed_total",)
+            rejected = code.startswith(REFUSED_BY_AGENT)
+            return ("rm_jobs_rejected_total",) if rejected else ("rm_placements_dispatch_failed_total",)
         case _:
             return ()
 
 
-def restart_causes(note: ResourceWritten) -> list[str]:
-    """The causes whose count a write of a job has raised."""
-    before, after = note.before, note.resource
+def restart_causes(notification: ResourceWritten) -> list[str]:
+    """Return the restart causes whose counts this job write incremented."""
+    before, after = notification.before, notification.resource
     if not isinstance(before, Job) or not isinstance(after, Job) or before.status.restarts == after.status.restarts:
         return []
     old, new = before.status.restarts, after.status.restarts
@@ -153,7 +164,7 @@ def restart_causes(note: ResourceWritten) -> list[str]:
 
 
 def store_metrics(tx: Tx, lines: Lines) -> Iterator[Metric]:
-    """Gauges of the store. Pools are the only resources whose name is a label, since they are few."""
+    """Yield gauges read from the store. Only pool names are used as label values, as their cardinality is low."""
     unsettled = lines.unsettled.values()
     waits = sorted((line.waiting_since, line.kind) for line in unsettled if line.waiting_since is not None)
     oldest_wait = {kind: since for since, kind in reversed(waits)}
@@ -161,43 +172,43 @@ def store_metrics(tx: Tx, lines: Lines) -> Iterator[Metric]:
     yield _family("rm_resources", "Resources by condition.", ConditionKey._fields, lines.condition_counts.items())
     yield _family(
         "rm_oldest_waiting_seconds",
-        "Time since the oldest resource that is not ready began to wait.",
+        "How long the oldest unready resource has been waiting.",
         ("kind",),
         [((kind,), max(0.0, tx.now - since)) for kind, since in oldest_wait.items()],
     )
     open_effects = effects.count_open(tx).items()
-    yield _family("rm_effects_open", "Effects that are not finished.", ("provider", "state"), open_effects)
-    yield GaugeMetricFamily("rm_moves_open", "Migrations that are not finished.", value=moving["migration"])
-    yield GaugeMetricFamily("rm_drains_open", "Drains that are not finished.", value=moving["drain"])
+    yield _family("rm_effects_open", "Unfinished effects.", ("provider", "state"), open_effects)
+    yield GaugeMetricFamily("rm_moves_open", "Migrations in progress.", value=moving["migration"])
+    yield GaugeMetricFamily("rm_drains_open", "Drains in progress.", value=moving["drain"])
     yield GaugeMetricFamily("rm_queue_depth", "Keys in the work queue.", value=queue.depth(tx))
     oldest = queue.oldest_due(tx)
-    late = 0.0 if oldest is None else max(0.0, tx.now - oldest)
-    yield GaugeMetricFamily("rm_queue_oldest_due_seconds", "Time since the oldest due key became due.", value=late)
-    yield GaugeMetricFamily("rm_held", "1 while effects are held.", value=float(pauses.find_hold(tx) is not None))
+    delay = 0.0 if oldest is None else max(0.0, tx.now - oldest)
+    yield GaugeMetricFamily("rm_queue_oldest_due_seconds", "How long the oldest ready key has waited.", value=delay)
+    yield GaugeMetricFamily("rm_held", "1 if effects are paused.", value=float(pauses.find_hold(tx) is not None))
     running = len(servers.list_live(tx)) if tx.server else 1
-    yield GaugeMetricFamily("rm_servers", "Servers that run on this store.", value=running)
+    yield GaugeMetricFamily("rm_servers", "Running servers that share this store.", value=running)
     backup = backups.last(tx)
     at = 0.0 if backup is None else float(backup["at"])
-    yield GaugeMetricFamily("rm_last_backup_seconds", "Time of the newest verified backup in unix seconds.", value=at)
-    yield GaugeMetricFamily("rm_revision", "The newest revision.", value=changes.head(tx))
+    yield GaugeMetricFamily("rm_last_backup_seconds", "Unix time of the latest verified backup.", value=at)
+    yield GaugeMetricFamily("rm_revision", "Latest store revision.", value=changes.head(tx))
     pools = resources.list_all(tx, "pool")
     for name, help_text, field in POOL_GAUGES:
         yield _family(name, help_text, ("pool",), [((pool.name,), getattr(pool.status, field)) for pool in pools])
     spend = [((pool.name,), pool.status.spend.per_hour) for pool in pools if pool.status.spend is not None]
-    yield _family("rm_pool_spend_per_hour", "Price per hour of the machines that a pool has ordered.", ("pool",), spend)
+    yield _family("rm_pool_spend_per_hour", "Hourly cost of the instances launched by a pool.", ("pool",), spend)
 
 
 def _family(
-    name: str, help_text: str, labels: tuple[str, ...], found: Iterable[tuple[tuple[str, ...], float]]
+    name: str, help_text: str, labels: tuple[str, ...], samples: Iterable[tuple[tuple[str, ...], float]]
 ) -> Metric:
     family = GaugeMetricFamily(name, help_text, labels=labels)
-    for values, number in sorted(found):
-        family.add_metric(values, number)
+    for values, value in sorted(samples):
+        family.add_metric(values, value)
     return family
 
 
-class _Collected:
-    """Presents metrics that were read before as a collector."""
+class _StaticCollector:
+    """Adapts precomputed metrics to the collector interface."""
 
     def __init__(self, metrics: list[Metric]) -> None:
         self._families = metrics

@@ -1,4 +1,4 @@
-"""The middleware of the HTTP application: authentication, paths, the version header and request counts."""
+"""HTTP middleware for authentication, path handling, the version header and request counting."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ from rmctl.store.queue import hashed
 
 PROXY = b"rmctl-door"
 OWNER = Caller("owner")
-"""The caller on a unix socket that does not say which user it is."""
+"""The caller on a Unix socket that provides no peer credentials."""
 STRICT_CLIENT = (b"user-agent", b"rmctl/0.1.0")
-"""This client refuses a server with another minor version, although the API still serves it."""
+"""This client rejects a server with a different minor version, even though the API is still compatible with it."""
 PLURAL_IN_PATH = re.compile(r"^(/apis/rmctl/v1/(?:namespaces/[^/]+/)?)([a-z-]+)(?=/|$)")
 KIND_IN_QUERY = re.compile(r"((?:^|&)for=)([a-z-]+)(?=/|%2[Ff])")
 log = structlog.get_logger("rmctl.http")
 
 
 class AuthMiddleware:
-    """Identifies the caller of every request before it reaches a route.
+    """Authenticates every request before it reaches a route.
 
-    The file mode of the unix socket decides who may connect to it. On other listeners a caller needs a bearer token, a
-    client certificate, or the session cookie of the web pages. Routes find the caller in `request.state.caller`.
-    Without one the response is a 401, except on public paths.
+    Access to the Unix socket is controlled by its file mode. Other listeners require a bearer token, a client
+    certificate, or a web UI session cookie. Routes read the caller from `request.state.caller`. Unauthenticated
+    requests get a 401, except on public paths.
 
-    An unexpected error becomes a 500 here, where responses are counted: Starlette would answer it outside.
+    Unexpected errors are converted to a 500 here so that they are counted. Starlette would handle them further out.
     """
 
     def __init__(
@@ -90,11 +90,11 @@ class AuthMiddleware:
         except Exception as error:
             log.exception("request failed", method=scope["method"], path=printable(scope["path"]))
             if stream.started:
-                raise  # closes the connection, so that the client notices the missing end
+                raise  # closes the connection, so that the client can detect the truncated response
             await messages.error_response(messages.problem_of(error))(scope, receive, send_with_version)
 
     async def _authenticate(self, scope: Scope) -> Response | None:
-        """Set the caller of the request. Returns a response for a request that must not reach its route."""
+        """Set the request's caller. Return a response if the request must not reach its route."""
         redirect = session.redirect_to_pages(scope)
         if redirect is not None:
             return redirect
@@ -125,7 +125,7 @@ class AuthMiddleware:
         if await self._threads.read(lambda tx: credentials.has_lost_parent(tx, token)):
             message = "this login link is no longer valid: the token or certificate that created it was replaced"
         else:
-            message = "this login link has expired, has been used, or was revoked"
+            message = "this login link has expired, has already been used, or has been revoked"
         return self._refuse(scope, Problem(401, "Unauthorized", message, hint="rmctl open"))
 
     def _refuse(self, scope: Scope, problem: Problem) -> Response:
@@ -134,31 +134,31 @@ class AuthMiddleware:
         return refused(Request(scope), problem, self._services.server)
 
     async def _find_caller(self, scope: Scope) -> Caller | None:
-        """As `_identify`; pages also know the session of a browser."""
+        """Like `_identify`, but also accept a browser session on web UI paths."""
         caller = await self._identify(scope)
         if caller is None and session.is_page(scope["path"]):
             return await self._threads.read(lambda tx: session.find_caller(tx, session.session_cookie(scope)))
         return caller
 
     async def _identify(self, scope: Scope) -> Caller | None:
-        """The caller by socket, token or certificate; None if there is none, or it is not valid."""
+        """Identify the caller by socket, token or certificate. Return None if credentials are missing or invalid."""
         if is_unix_socket(scope):
             peer = scope["state"].get("peer")
             return OWNER if peer is None else Caller(peer.name)
-        sent = request_token(scope)
-        found = None
-        for token, caller in self._services.tokens.items():  # compares with all, so that the timing reveals nothing
-            if hmac.compare_digest(token.encode(), sent):
-                found = caller
-        if found is not None:
-            return found
-        if sent:
-            return await self._find_grant(sent.decode("latin-1"), "user", "node")
+        presented = request_token(scope)
+        matched = None
+        for token, caller in self._services.tokens.items():  # no early exit, to avoid a timing side channel
+            if hmac.compare_digest(token.encode(), presented):
+                matched = caller
+        if matched is not None:
+            return matched
+        if presented:
+            return await self._find_grant(presented.decode("latin-1"), "user", "node")
         certificate = scope["state"].get("certificate")
         return await self._find_grant(certificate_key(certificate), "certificate") if certificate else None
 
     async def _find_grant(self, secret: str, *purposes: Purpose) -> Caller | None:
-        """Read from the store for each request, so that a revoked token stops working at once."""
+        """Look up a credential in the store. It is not cached, so revocation takes effect immediately."""
 
         if not secret:
             return None
@@ -171,10 +171,10 @@ class AuthMiddleware:
 
 
 class RevocableStream:
-    """Ends a streamed response when the token of its caller expires or is revoked.
+    """Ends a streaming response when the caller's token expires or is revoked.
 
-    `identify` is called every `interval` seconds, whether or not there is something to send. With an interval of 0 it
-    is called before each part.
+    `identify` is called every `interval` seconds, even if the stream is idle. If the interval is 0, it is called
+    before each chunk.
     """
 
     def __init__(
@@ -191,18 +191,18 @@ class RevocableStream:
         self._send = send
         self._identify = identify
         self._interval = interval
-        self._checked = asyncio.get_running_loop().time()
+        self._last_checked_at = asyncio.get_running_loop().time()
         self._ended = False
 
     async def receive(self) -> Message:
-        """The next message of the client. A disconnect, which ends an idle stream, once the caller is revoked."""
+        """Return the client's next message. If access was revoked, return a disconnect to end an idle stream."""
         if is_unix_socket(self._scope) or not self._interval:
             return await self._receive()
         message = asyncio.ensure_future(self._receive())
         try:
             while True:
-                due = self._checked + self._interval - asyncio.get_running_loop().time()
-                await asyncio.wait({message}, timeout=max(0.0, due))
+                next_check_at = self._last_checked_at + self._interval - asyncio.get_running_loop().time()
+                await asyncio.wait({message}, timeout=max(0.0, next_check_at))
                 if message.done():
                     return message.result()
                 if not await self._is_authorized() and self.started:
@@ -226,9 +226,9 @@ class RevocableStream:
 
     async def _is_authorized(self) -> bool:
         now = asyncio.get_running_loop().time()
-        if now - self._checked < self._interval:
+        if now - self._last_checked_at < self._interval:
             return True
-        self._checked = now
+        self._last_checked_at = now
         return await self._identify(self._scope) is not None
 
 
@@ -237,7 +237,7 @@ def is_public(path: str) -> bool:
 
 
 def is_unix_socket(scope: Scope) -> bool:
-    """Whether the request came over the unix socket, and not through a proxy, whose callers need a token."""
+    """Return True for a direct Unix socket connection. Proxied requests do not count, and require a token."""
     server = scope.get("server")
     if (PROXY, b"listener") in scope["headers"]:
         return False
@@ -245,13 +245,13 @@ def is_unix_socket(scope: Scope) -> bool:
 
 
 def raw_path(scope: Scope) -> str:
-    """The path as it was sent. It is not decoded, so that an encoded slash or dot never separates segments."""
+    """Return the undecoded path, so that an encoded slash or dot is never treated as a separator."""
     raw: bytes | None = scope.get("raw_path")
     return (raw.partition(b"?")[0].decode("latin-1")) if raw else str(scope["path"])
 
 
 def request_token(scope: Scope) -> bytes:
-    """A bearer token, or the password of basic credentials: without TLS, client-go sends only those."""
+    """Return the bearer token or the basic auth password. Without TLS, client-go sends only basic auth."""
     headers: list[tuple[bytes, bytes]] = scope["headers"]
     value = next((value for name, value in headers if name == b"authorization"), b"")
     scheme, _, rest = value.partition(b" ")
@@ -268,19 +268,19 @@ def request_token(scope: Scope) -> bytes:
 
 
 def certificate_key(der: bytes) -> str:
-    """The secret under which a client certificate is stored."""
+    """Return the lookup key under which a client certificate is stored."""
     return f"certificate:{hashlib.sha256(der).hexdigest()}"
 
 
 def version_header(scope: Scope, version: str) -> bytes:
-    """The real version, except for the clients that would refuse it. `/version` reports the real one to all."""
+    """Return the server version, or 0.1.0 for clients that would reject it. `/version` always reports the real one."""
     return b"0.1.0" if STRICT_CLIENT in map(tuple, scope["headers"]) else version.encode()
 
 
 class ShadowedKindsMiddleware:
-    """Routes a kind's name to the custom kind that shadows it, or to the built-in kind.
+    """Resolves a kind name to the custom kind that shadows it, or else to the built-in kind.
 
-    It replaces the kind in the path, and in the `for` parameter of records, with its stored name.
+    Rewrites the kind to its stored name in the path and in the `for` query parameter of the record routes.
     """
 
     def __init__(self, app: ASGIApp) -> None:

@@ -1,4 +1,4 @@
-"""Metrics of finished moves: their number and their duration."""
+"""Metrics for the number and duration of finished migrations."""
 
 from __future__ import annotations
 
@@ -13,28 +13,27 @@ from rmctl.store.notifications import EventRecorded, ResourceWritten
 from rmctl.store.store import Store
 
 BUCKETS = (1, 2, 5, 10, 30, 60, 120, 300, 600, 1800)
-"""Seconds."""
 ENDS = ("MigrationCompleted", "MigrationAborted")
-"""Each migration records one of these events, together with its outcome."""
+"""Every migration records one of these events in the same commit as its outcome."""
 
 
 class MoveMetrics:
-    """Counts moves from the notifications of the store, since the start of this server."""
+    """Counts migrations since server startup, based on store notifications."""
 
     def __init__(self, store: Store, registry: CollectorRegistry) -> None:
         labels = ("strategy", "outcome")
-        self._moves = Counter("rm_moves", "Finished moves of jobs by strategy and outcome.", labels, registry=registry)
+        self._moves = Counter("rm_moves", "Finished migrations by strategy and outcome.", labels, registry=registry)
         self._seconds = Histogram(
-            "rm_move_seconds", "Duration of moves that succeeded.", ("strategy",), buckets=BUCKETS, registry=registry
+            "rm_move_seconds", "Duration of successful moves.", ("strategy",), buckets=BUCKETS, registry=registry
         )
         for strategy in get_args(Strategy):
             self._seconds.labels(strategy)
             for outcome in sorted(MOVE_ENDS):
                 self._moves.labels(strategy, outcome)
-        store.subscribe(self._committed)
+        store.subscribe(self._on_commit)
 
-    def _committed(self, notes: Sequence[object]) -> None:
-        for migration in finished(notes):
+    def _on_commit(self, notifications: Sequence[object]) -> None:
+        for migration in finished(notifications):
             status = migration.status
             if status.strategy is None or status.outcome is None:
                 continue
@@ -43,10 +42,22 @@ class MoveMetrics:
                 self._seconds.labels(status.strategy).observe(duration(migration))
 
 
-def finished(notes: Sequence[object]) -> Iterator[Migration]:
-    """The migrations that ended in a commit. Later writes of the same migration do not count."""
-    ended = {note.ref for note in notes if isinstance(note, EventRecorded) and note.type in ENDS}
-    written = {note.resource.ref: note.resource for note in notes if isinstance(note, ResourceWritten)} if ended else {}
+def finished(notifications: Sequence[object]) -> Iterator[Migration]:
+    """Yield the migrations that finished in this commit. Later writes to the same migration are not counted."""
+    ended = {
+        notification.ref
+        for notification in notifications
+        if isinstance(notification, EventRecorded) and notification.type in ENDS
+    }
+    written = (
+        {
+            notification.resource.ref: notification.resource
+            for notification in notifications
+            if isinstance(notification, ResourceWritten)
+        }
+        if ended
+        else {}
+    )
     for ref in ended:
         migration = written.get(ref)
         if isinstance(migration, Migration):
@@ -54,6 +65,6 @@ def finished(notes: Sequence[object]) -> Iterator[Migration]:
 
 
 def duration(migration: Migration) -> float:
-    """Seconds from the first phase to the end of the last."""
+    """Return the seconds from the start of the first phase to the start of the final one."""
     phases = migration.status.phases
     return phases[-1].started_at - phases[0].started_at if phases else 0.0

@@ -1,6 +1,6 @@
-"""Notices that the server is paused, or that bundles wait for their turn in a large apply.
+"""Notices that the server is paused, or that bundles are queued behind a large apply.
 
-Each is a Warning header of responses, and a sentence of `why` and the web pages.
+They appear in Warning response headers, in `rmctl why` and in the web UI.
 """
 
 from __future__ import annotations
@@ -15,36 +15,36 @@ RESUME = "rmctl resume server"
 
 
 def pause_notice(tx: Tx) -> str:
-    """A sentence: how to resume the server, since when it is paused, and why. Empty if it is not paused."""
+    """Return a notice saying when and why the server was paused and how to resume it, or "" if it is not paused."""
     hold = pauses.find_hold(tx)
     if hold is None:
         return ""
     reason = f" ({hold.reason})" if hold.reason else ""
     since = rfc3339(float(int(hold.since)))
-    return f"The server is paused: it starts and stops nothing until `{RESUME}`. Paused since {since}{reason}."
+    return f"The server is paused: nothing will start or stop until you run `{RESUME}`. Paused since {since}{reason}."
 
 
 def pause_warnings(tx: Tx) -> tuple[str, ...]:
-    """The notice as a warning, which begins in lower case."""
+    """Return the pause notice as a warning, with a lowercase first letter."""
     notice = pause_notice(tx)
     return (notice[0].lower() + notice[1:],) if notice else ()
 
 
 def turn_notice(tx: Tx, ref: Ref) -> str:
-    """A sentence without its full stop. Empty if the resource does not wait."""
-    left = queue.count_bulk_with(tx, ref)
-    bundles = counted(left, "bundle", "bundles")
-    return f"{ref} waits for its turn in a large apply, with {bundles} left to begin" if left else ""
+    """Return a notice, without a final period, if the resource is queued in a large apply. Otherwise return ""."""
+    remaining = queue.count_bulk_with(tx, ref)
+    bundles = counted(remaining, "bundle", "bundles")
+    return f"{ref} is queued in a large apply, with {bundles} still to start" if remaining else ""
 
 
 def turn_warnings(tx: Tx, ref: Ref) -> tuple[str, ...]:
     notice = turn_notice(tx, ref)
-    return (f"{notice}; `rmctl reconcile {ref}` lets it begin at once",) if notice else ()
+    return (f"{notice}; run `rmctl reconcile {ref}` to start it now",) if notice else ()
 
 
 def list_warnings(tx: Tx, kind: str, project: str | None) -> tuple[str, ...]:
-    """For lists of bundles and jobs. The text has no figure, so that a client prints it once for all of its lists."""
+    """Return warnings for bundle and job lists. They contain no count, so that clients can deduplicate them."""
     if kind not in ("bundle", "job") or not queue.any_in_bulk(tx, project):
         return ()
-    waits = "a large apply is under way: bundles that show as Unknown wait for their turn"
-    return (f"{waits}; `rmctl reconcile bundle/NAME` lets one begin at once",)
+    notice = "a large apply is in progress: bundles shown as Unknown are still queued"
+    return (f"{notice}; run `rmctl reconcile bundle/NAME` to start one now",)

@@ -1,4 +1,4 @@
-"""Resources as the API shows them: nodes also have the last heartbeat and the version of their agent."""
+"""Converts resources to their API representation, adding the last heartbeat and agent version to nodes."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from rmctl.resources.wire import to_wire
 from rmctl.store import nodes
 from rmctl.store.db.transaction import Tx
 
-CORRUPT = "its row in the database is corrupt"
+CORRUPT = "its database row is corrupt"
 """The row does not match its checksum."""
 
 
 def recovery_hint(ref: Ref) -> str:
-    """The commands that help with a corrupt row."""
+    """Return a hint on how to recover from a corrupt row."""
     option = f" -p {ref.project}" if ref.project not in ("", DEFAULT_PROJECT) else ""
     return f"restore a backup with rmctl restore, or remove it with rmctl delete{option} {ref} --force --reason WHY"
 
 
 def show(tx: Tx, resource: Resource[Any, Any]) -> Document:
-    """A resource in wire form. Heartbeats are not part of its row, so that they do not change its revision."""
+    """Return a resource in wire format. Heartbeats are stored separately so that they do not bump its revision."""
     return with_agent_facts(tx, to_wire(resource))
 
 
 def with_live_status(tx: Tx, resource: Resource[Any, Any]) -> Resource[Any, Any]:
-    """As `show`, but typed."""
+    """Like `show`, but return a typed resource."""
     if resource.ref.kind != "node":
         return resource
     return replace(resource, status=NodeStatus.model_validate(show(tx, resource)["status"]))
 
 
 def with_agent_facts(tx: Tx, document: Document) -> Document:
-    """As `show`, for a document in wire form."""
+    """Like `show`, for a document that is already in wire format."""
     if document.get("kind") != "node":
         return document
     return add_agent_facts(document, nodes.facts(tx, document["metadata"]["name"]))

@@ -1,4 +1,4 @@
-"""HTTP errors as a Kubernetes `Status`, with code, reason, causes and a hint."""
+"""HTTP errors in the Kubernetes `Status` format, with a code, reason, causes and hint."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rmctl.store import errors as store_errors
 
 @dataclass(frozen=True)
 class Cause:
-    """One error in a request; `document` is the index of the document in a batch, from 0."""
+    """A single error in a request. `document` is the zero-based index of the document in a batch."""
 
     message: str
     field: str = ""
@@ -36,7 +36,7 @@ class Cause:
 
 
 class Problem(Exception):
-    """A request that failed or was refused. Nothing of it was stored."""
+    """A failed or rejected request. None of its changes were stored."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Problem(Exception):
         self.retry_after = retry_after
 
     def status(self) -> Document:
-        """The body of the response."""
+        """Return the response body."""
         details: Document = {}
         if self.ref is not None:
             details |= {"name": self.ref.name, "kind": self.ref.kind, "group": "rmctl"}
@@ -82,29 +82,29 @@ class Problem(Exception):
 
 
 class Denied(Problem):
-    """The caller's role or projects do not allow the request. The refusal is recorded in the audit log."""
+    """The caller's role or project scope does not permit the request. The denial is recorded in the audit log."""
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(403, "Forbidden", message, hint=hint)
 
 
 class TimedOut(Problem):
-    """The request as a whole ran past its deadline."""
+    """The request exceeded its overall deadline."""
 
     def __init__(self, seconds: float) -> None:
         message = f"the request could not be evaluated within {seconds:g} s; nothing was changed"
-        super().__init__(504, "Timeout", message, hint="split the documents over several requests, or retry later")
+        super().__init__(504, "Timeout", message, hint="split the documents across several requests, or retry later")
 
 
 def display_name(ref: Ref) -> str:
-    """`bundle "ch-1"`; a job has the name that people use for it."""
+    """Format a reference as `bundle "ch-1"`. Jobs use their display name."""
     key = job_key(ref.name) if ref.kind == "job" else None
     return f'{ref.kind} "{key.people if key else ref.name}"'
 
 
 def not_found(ref: Ref) -> Problem:
-    place = f" in project {ref.project}" if ref.project else ""
-    return Problem(404, "NotFound", f"{display_name(ref)}: not found{place}", ref=ref)
+    scope = f" in project {ref.project}" if ref.project else ""
+    return Problem(404, "NotFound", f"{display_name(ref)}: not found{scope}", ref=ref)
 
 
 def already_exists(ref: Ref) -> Problem:
@@ -116,12 +116,12 @@ def conflict(ref: Ref, message: str, *, causes: Sequence[Cause] = (), hint: str 
 
 
 def stale(ref: Ref, have: int, now: int | None, *, hint: str = "") -> Problem:
-    """`now` is None if the resource does not exist."""
+    """Return a resource version conflict. `now` is None if the resource no longer exists."""
     return conflict(ref, f"changed since you read it (have {have}, now {'deleted' if now is None else now})", hint=hint)
 
 
 def being_deleted(ref: Ref, since: float, cause: str = "", *, hint: str = "") -> Problem:
-    message = f"is being deleted since {rfc3339(float(int(since)))}"
+    message = f"deletion has been in progress since {rfc3339(float(int(since)))}"
     return conflict(ref, f"{message}: {cause}" if cause else message, hint=hint)
 
 
@@ -138,7 +138,7 @@ def expired(reason: str = "is too old") -> Problem:
 
 
 def invalid(errors: Sequence[FieldError], ref: Ref | None = None) -> Problem:
-    """One problem for all field errors of a document."""
+    """Combine all field errors of a document into one problem."""
     causes = [Cause(error.message, error.path, error.reason, error.hint, code=error.code) for error in errors]
     text = "; ".join(map(str, errors))
     return Problem(
@@ -152,7 +152,7 @@ def invalid(errors: Sequence[FieldError], ref: Ref | None = None) -> Problem:
 
 
 def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
-    """Translate an error of the store or the validation to an HTTP problem; None if it is unexpected."""
+    """Translate a store or validation error to an HTTP problem. Return None for unexpected errors."""
     match error:
         case Problem():
             return error
@@ -165,7 +165,7 @@ def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
         case store_errors.Conflict():
             return stale(error.ref, error.expected, error.found)
         case store_errors.NotFound(waiting=Ref() as bundle):
-            message = f"{not_found(error.ref).message}; {bundle} waits for its turn in a large apply"
+            message = f"{not_found(error.ref).message}; {bundle} is queued in a large apply"
             return Problem(404, "NotFound", message, ref=error.ref, hint=f"rmctl reconcile {bundle}")
         case store_errors.NotFound():
             return not_found(error.ref)
@@ -176,11 +176,11 @@ def translate(error: Exception, ref: Ref | None = None) -> Problem | None:
 
 
 def combine(problems: Sequence[tuple[int, Problem]]) -> Problem:
-    """One problem for a batch, from at least one pair of a document's index and its problem."""
+    """Combine a batch's problems into one. `problems` is a non-empty list of (document index, problem) pairs."""
     causes: list[Cause] = []
     for index, problem in problems:
-        own = [replace(cause, document=index) for cause in problem.causes]
-        causes += own or [Cause(problem.message, "", problem.reason, problem.hint, index)]
+        indexed = [replace(cause, document=index) for cause in problem.causes]
+        causes += indexed or [Cause(problem.message, "", problem.reason, problem.hint, index)]
     first = problems[0][1]
     more = f" (and errors in {len(problems) - 1} more documents)" if len(problems) > 1 else ""
     return Problem(first.code, first.reason, first.message + more, ref=first.ref, causes=causes, hint=first.hint)

@@ -1,4 +1,4 @@
-"""What a caller that is limited to projects may see and change."""
+"""Access rules for project-scoped callers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from rmctl.resources.resource import Spec
 from rmctl.resources.selectors import Expression, Selector
 
 Fields = Mapping[str, "Fields | None"]
-"""An allowlist: each field with the allowlist for its value, or None for the whole value."""
+"""An allowlist that maps each field to a nested allowlist, or to None to allow the whole value."""
 
 
 def _fields(names: str, **nested: Fields) -> Fields:
@@ -52,36 +52,36 @@ SHARED_KINDS: Mapping[str, Fields] = {
         ),
     ),
 }
-"""The fleet-wide kinds that every caller may read, and the fields that a limited caller gets.
+"""The cluster-scoped kinds that any caller can read, and the fields visible to a project-scoped caller.
 
-Authors of bundles need pool names, labels and capacity. Messages are omitted because they can name any job.
+Bundle authors need pool names, labels and capacity. Messages are omitted because they can mention any job.
 """
 
 
-def refusal(caller: Caller, what: str, *, hint: str = "") -> Denied:
-    """The 403 for a limited caller; `what` completes "… may not …"."""
+def refusal(caller: Caller, action: str, *, hint: str = "") -> Denied:
+    """Return the 403 for a project-scoped caller. `action` completes the phrase "may not …"."""
     names = sorted(caller.projects or ())
-    limit = f"project{'s' * (len(names) != 1)} {', '.join(names)}"
-    return Denied(f'{caller.role} "{caller.name}" may not {what}: the token is limited to {limit}', hint=hint)
+    scope = f"project{'s' * (len(names) != 1)} {', '.join(names)}"
+    return Denied(f'{caller.role} "{caller.name}" may not {action}: the token is limited to {scope}', hint=hint)
 
 
 def check_project(caller: Caller, project: str) -> None:
-    """Raises a 403 problem. The error is the same whether or not the project has resources."""
+    """Raise a 403 problem if the caller cannot access the project, without revealing whether it has resources."""
     if not caller.sees(project):
         hint = f"select a project with -p {min(caller.projects or ())}"
         raise refusal(caller, f'access project "{printable(project)}"', hint=hint)
 
 
 def check_refs(caller: Caller, refs: Iterable[Ref]) -> None:
-    """Raises a 403 problem unless all of the resources are in the caller's projects."""
+    """Raise a 403 problem unless all of the resources are in the caller's projects."""
     for ref in refs if caller.is_limited else ():
         if not ref.project:
-            raise refusal(caller, f"access {printable(str(ref))}, which belongs to the whole fleet")
+            raise refusal(caller, f"access {printable(str(ref))}, which is cluster-scoped")
         check_project(caller, ref.project)
 
 
 def check_spec(caller: Caller, spec: Spec) -> None:
-    """Raises a 403 problem if a limited caller writes a spec that reaches into other projects."""
+    """Raise a 403 problem if a project-scoped caller writes a spec that affects other projects."""
     match spec:
         case AlertSpec(scope="all") if caller.is_limited:
             raise refusal(caller, "write an alert with `scope: all`")
@@ -92,15 +92,15 @@ def check_spec(caller: Caller, spec: Spec) -> None:
 
 
 def restrict(listing: Listing, caller: Caller, kind: Kind) -> Listing:
-    """The selection of a list or watch, narrowed to the resources that the caller may see."""
+    """Restrict a list or watch to the resources that the caller can see."""
     if caller.projects is None or kind.name in SHARED_KINDS:
         return listing
-    own = Expression("metadata.namespace", "In", tuple(sorted(caller.projects)))
-    return replace(listing, fields=Selector((*listing.fields.expressions, own)))
+    in_projects = Expression("metadata.namespace", "In", tuple(sorted(caller.projects)))
+    return replace(listing, fields=Selector((*listing.fields.expressions, in_projects)))
 
 
 def redact(document: Document, caller: Caller) -> Document:
-    """A resource in wire form as the caller may see it. The bookmarks of a watch pass unchanged."""
+    """Remove the fields that the caller cannot see from a wire-format resource. Watch bookmarks are unchanged."""
     allowed = SHARED_KINDS.get(document["kind"]) if caller.is_limited and "spec" in document else None
     return document if allowed is None else dict(_pick(document, allowed))
 

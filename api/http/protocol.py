@@ -1,4 +1,4 @@
-"""Uvicorn's HTTP/1.1 protocol, which also passes the identity of the peer to the application."""
+"""Extends Uvicorn's HTTP/1.1 protocol to pass the peer's identity to the application."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CREDENTIALS = struct.Struct("3i")
 
 
 class Peer(NamedTuple):
-    """The process at the other end of a unix socket, as reported by the kernel."""
+    """The process at the other end of a Unix socket, as reported by the kernel."""
 
     uid: int
     pid: int
@@ -22,7 +22,7 @@ class Peer(NamedTuple):
 
 
 class PeerProtocol(H11Protocol):
-    """Sets `state["peer"]` on a unix socket, and `state["certificate"]` (DER) if the client has a valid certificate."""
+    """Sets `state["peer"]` on Unix sockets, and `state["certificate"]` (DER) for a valid client certificate."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -32,9 +32,9 @@ class PeerProtocol(H11Protocol):
 
 
 def send_at_once(transport: asyncio.BaseTransport) -> None:
-    """Turn off Nagle's algorithm, which holds a body back for the 40 ms until its headers are acknowledged.
+    """Disable Nagle's algorithm, which delays the body by 40 ms while it waits for the headers to be acknowledged.
 
-    asyncio does so only for sockets that were made with IPPROTO_TCP.
+    asyncio disables it only on sockets created with IPPROTO_TCP.
     """
     connection = transport.get_extra_info("socket")
     if connection is not None and connection.family != socket.AF_UNIX:
@@ -42,7 +42,7 @@ def send_at_once(transport: asyncio.BaseTransport) -> None:
 
 
 def peer_of(transport: asyncio.BaseTransport) -> Peer | None:
-    """None unless the connection is a unix socket."""
+    """Return the peer's credentials, or None if the connection is not a Unix socket."""
     connection = transport.get_extra_info("socket")
     if connection is None or connection.family != socket.AF_UNIX:
         return None
@@ -51,7 +51,7 @@ def peer_of(transport: asyncio.BaseTransport) -> Peer | None:
 
 
 def user_name(uid: int) -> str:
-    """The name of the user, or `uid N` if there is none."""
+    """Return the username for `uid`, or `uid N` if it has no passwd entry."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

@@ -1,4 +1,4 @@
-"""Query parameters as values, read strictly."""
+"""Strict parsing of query parameters."""
 
 from __future__ import annotations
 
@@ -26,54 +26,54 @@ Query = Mapping[str, str]
 
 @dataclass(frozen=True)
 class WriteOptions:
-    """The options of a write."""
-
     manager: str
     force: bool = False
     dry_run: bool = False
     validation: Validation = "Strict"
     caller: Caller | None = None
-    """None for writes that the server makes itself. Routes get their options from `endpoints.write_options`."""
+    """None for the server's internal writes. Routes get their options from `endpoints.write_options`."""
     undo_timeout_seconds: float | None = None
-    """Set for a batch that the server undoes unless it is ready within this time."""
+    """If set, the server rolls the batch back unless it becomes ready within this timeout."""
     memo: Memo = field(default_factory=Memo, compare=False)
 
 
 @dataclass(frozen=True)
 class Listing:
-    """The selection and page of a list. `after` is the last (project, name) of the previous page; `limit` 0 is none."""
+    """List selectors and paging. `after` is the previous page's last (project, name); a `limit` of 0 means no limit."""
 
     labels: Selector
     fields: Selector
     limit: int = 0
     after: tuple[str, str] | None = None
     revision: int | None = None
-    """The revision of the first page, on later pages."""
+    """The first page's revision. Set only on subsequent pages."""
     text: str = ""
-    """Identifies the query, so that the continue token of another one is refused."""
+    """Identifies the query, so that a continue token from a different query is rejected."""
 
 
 def write_options(query: Query, user_agent: str) -> WriteOptions:
-    """Raises a 400 problem."""
-    dry = query.get("dryRun", "")
-    if dry not in ("", "All"):
-        raise bad_request(f'dryRun: expected All, got "{printable(dry)}"')
+    """Parse the options of a write request. Raises a 400 problem."""
+    dry_run = query.get("dryRun", "")
+    if dry_run not in ("", "All"):
+        raise bad_request(f'dryRun: expected All, got "{printable(dry_run)}"')
     validation = query.get("fieldValidation") or "Strict"
     if validation not in ("Strict", "Warn", "Ignore"):
         raise bad_request(f'fieldValidation: "{printable(validation)}" is not one of Strict, Warn, Ignore')
     manager = query.get("fieldManager") or user_agent.partition("/")[0] or "unknown"
-    return WriteOptions(checked_manager(manager), flag(query, "force"), dry == "All", cast("Validation", validation))
+    return WriteOptions(
+        checked_manager(manager), flag(query, "force"), dry_run == "All", cast("Validation", validation)
+    )
 
 
 def checked_manager(name: object) -> str:
-    """The name of a field manager. Raises a 400 problem if it is invalid."""
+    """Validate and return a field manager name. Raises a 400 problem if it is invalid."""
     if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= MAX_MANAGER:
         raise bad_request(f"fieldManager: expected 1 to {MAX_MANAGER} printable characters")
     return name
 
 
 def listing(query: Query, scope: str, kind: str = "") -> Listing:
-    """`scope` is part of the identity of the list, for its continue tokens. Raises a 400 problem."""
+    """Parse the options of a list request. Continue tokens are bound to `scope`. Raises a 400 problem."""
     selectable = (*FIELDS, NODE_FIELD) if kind == "job" else FIELDS
     try:
         labels = parse(query.get("labelSelector", ""))
@@ -82,52 +82,52 @@ def listing(query: Query, scope: str, kind: str = "") -> Listing:
         raise bad_request(str(error)) from None
     limit = number(query, "limit") or 0
     if limit > MAX_LIMIT:
-        raise bad_request(f"limit: at most {MAX_LIMIT}")
-    text = json.dumps([scope, query.get("labelSelector", ""), query.get("fieldSelector", "")])
-    after, revision = _read_token(query.get("continue", ""), text)
-    return Listing(labels, fields, limit, after, revision, text)
+        raise bad_request(f"limit: must be at most {MAX_LIMIT}")
+    query_id = json.dumps([scope, query.get("labelSelector", ""), query.get("fieldSelector", "")])
+    after, revision = _read_token(query.get("continue", ""), query_id)
+    return Listing(labels, fields, limit, after, revision, query_id)
 
 
 def continue_token(listing: Listing, project: str, name: str, revision: int) -> str:
-    """The token for the page after (project, name)."""
+    """Return the continue token for the page that starts after (project, name)."""
     raw = json.dumps({"after": [project, name], "rv": revision, "of": listing.text})
     return base64.urlsafe_b64encode(raw.encode()).decode().rstrip("=")
 
 
-def _read_token(token: str, text: str) -> tuple[tuple[str, str] | None, int | None]:
+def _read_token(token: str, query_id: str) -> tuple[tuple[str, str] | None, int | None]:
     if not token:
         return None, None
     try:
         content = json.loads(base64.urlsafe_b64decode(token + "=" * (-len(token) % 4)))
         project, name = content["after"]
         if (
-            content["of"] == text
+            content["of"] == query_id
             and all(isinstance(part, str) for part in (project, name))
             and isinstance(content["rv"], int)
         ):
             return (project, name), content["rv"]
     except (binascii.Error, ValueError, KeyError, TypeError):
         pass
-    raise bad_request("continue: the token does not belong to this list")
+    raise bad_request("continue: the token is not valid for this query")
 
 
 def revision(query: Query) -> int | None:
-    """`resourceVersion`; None if it is absent or empty. Raises a 400 problem."""
+    """Parse `resourceVersion`. Return None if it is absent or empty. Raises a 400 problem."""
     return number(query, "resourceVersion")
 
 
 def number(query: Query, name: str) -> int | None:
-    """A whole number; None if it is absent or empty. Raises a 400 problem."""
+    """Parse a non-negative integer parameter. Return None if it is absent or empty. Raises a 400 problem."""
     text = query.get(name, "")
     if not text:
         return None
     if text.isascii() and text.isdigit() and len(text) < 19:
         return int(text)
-    raise bad_request(f'{name}: expected a whole number, got "{printable(text)}"')
+    raise bad_request(f'{name}: expected a non-negative integer, got "{printable(text)}"')
 
 
 def flag(query: Query, name: str) -> bool:
-    """Raises a 400 problem."""
+    """Parse a boolean parameter, which defaults to False. Raises a 400 problem."""
     match query.get(name, "").lower():
         case "1" | "true":
             return True

@@ -1,6 +1,6 @@
-"""The access table: the role that each route requires, its reach across projects, and whether it has dry runs.
+"""The access table: each route's required role, project scope and dry-run support.
 
-`guard` enforces the table. The defaults are the restrictive ones, so a route that declares nothing is safe.
+`guard` enforces the table. The defaults are restrictive, so an undeclared route is safe.
 """
 
 from __future__ import annotations
@@ -18,39 +18,39 @@ ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 RULES_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews"
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 ROLES = ("viewer", "operator", "admin")
-"""From the least rights to the most; each role includes those before it. Nodes have the role `agent` and no rights."""
+"""Ordered from least to most privileged. Each role includes the previous ones. The `agent` role has no access."""
 OPEN = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}")
-"""Open to everyone who can reach a listener. The static files are public since the login error needs its style."""
+"""Paths that need no authentication. Static files are public because the login error page needs its stylesheet."""
 
 
 class Reach(Enum):
-    """How a route relates to projects, which decides whether a token that is limited to projects may call it."""
+    """A route's project scope, which determines whether a project-scoped token can call it."""
 
     FLEET = auto()
-    """It concerns the whole fleet, and is closed to limited tokens."""
+    """Affects the whole fleet. Project-scoped tokens are denied."""
     NO_PROJECT = auto()
-    """It reveals and changes nothing in any project."""
+    """Does not read or modify any project's data."""
     PATH = auto()
-    """It concerns one project: the one in the path, or else `default`."""
+    """Affects the project named in the path, or `default`."""
     QUERY = auto()
-    """It concerns one project: the one in the query, or else `default`."""
+    """Affects the project named in the query, or `default`."""
     FILTERED = auto()
-    """It spans projects. The route limits its results and writes to the caller's, with the functions of `projects`."""
+    """Spans projects. The route uses `projects` to restrict reads and writes to the caller's projects."""
 
 
 class Permission(NamedTuple):
-    """The declaration of a route. `verb` completes the sentence "… may not …" in the error."""
+    """A route's access requirements. `verb` completes the phrase "may not …" in the error message."""
 
     role: str
     verb: str
     reach: Reach = Reach.FLEET
     dry_run: bool = False
-    """Whether the route stores nothing when a request has `dryRun`. Otherwise such a request is refused."""
+    """Whether the route supports `dryRun`. If not, a dry-run request is rejected."""
     redacts: bool = False
-    """Whether the route passes nodes and pools through `projects.redact`, so that limited tokens may read them."""
+    """Whether the route applies `projects.redact` to nodes and pools, so that project-scoped tokens can read them."""
 
     def action(self, plural: str) -> str:
-        """The verb with the kind that the request is about, if there is one."""
+        """Return the verb, followed by the request's kind if it has one."""
         return f"{self.verb.removesuffix(' this')} {plural}" if plural else self.verb
 
 
@@ -74,12 +74,12 @@ def _readable(reach: Reach, *paths: str) -> dict[str, dict[str, Permission]]:
 
 
 def action_paths(name: str) -> tuple[str, str]:
-    """The paths of an action on one resource, without a project and with one."""
+    """Return the paths of a resource action, without and with a project."""
     return f"{ROOT}/{{plural}}/{{name}}/{name}", f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}/{name}"
 
 
 def _action(name: str, role: str, verb: str) -> dict[str, dict[str, Permission]]:
-    """An action is a POST to a path below its resource."""
+    """Declare an action, which is a POST to a subpath of its resource."""
     return {path: {"POST": Permission(role, verb, Reach.PATH)} for path in action_paths(name)}
 
 
@@ -147,8 +147,8 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/queue/rebuild": {"POST": Permission("admin", "rebuild the queue")},
     f"{ROOT}/server/hold": {"GET": READ._replace(reach=Reach.NO_PROJECT), "POST": Permission("admin", "hold effects")},
     f"{ROOT}/server/resume": {"POST": Permission("admin", "resume effects")},
-    f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "make backups")},
-    f"{ROOT}/backup/kept": {"POST": Permission("admin", "make backups")},
+    f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "create backups")},
+    f"{ROOT}/backup/kept": {"POST": Permission("admin", "create backups")},
     SECRETS: {"GET": Permission("operator", "list secrets", Reach.PATH)},
     f"{SECRETS}/{{name}}": {"DELETE": Permission("operator", "delete secrets", Reach.PATH)},
     f"{SECRETS}/{{name}}/{{key}}": {
@@ -168,11 +168,11 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/tokens/pages": {"POST": Permission("viewer", "open the web pages", Reach.NO_PROJECT)},
 }  # fmt: skip
 UNLISTED = Permission("admin", "use this")
-"""Of a route that is missing from the table."""
+"""The permission for any route that is missing from the table."""
 
 
 def need(path: str, method: str) -> Permission:
-    """The permission for a route, by its path template. HEAD needs the same as GET."""
+    """Return the permission for a route's path template and method. HEAD is treated as GET."""
     methods = PERMISSIONS.get(path, {})
     return methods.get("GET" if method == "HEAD" else method, UNLISTED)
 
@@ -182,6 +182,6 @@ def allows(caller: Caller, permission: Permission) -> bool:
 
 
 def refusal(caller: Caller, permission: Permission, plural: str = "") -> Denied:
-    """The error for a missing role; `plural` is the kind that the request is about."""
+    """Return the 403 for a caller without the required role. `plural` is the request's kind."""
     action = permission.action(plural)
-    return Denied(f'{caller.role} "{caller.name}" may not {action}: this requires the role {permission.role}')
+    return Denied(f'{caller.role} "{caller.name}" may not {action}: this requires the {permission.role} role')

@@ -1,4 +1,4 @@
-"""The services that the HTTP API needs, supplied by the composition of the server."""
+"""The HTTP API's dependencies, injected when the server is assembled."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from rmctl.store.capacity.capacity_audit import Finding
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
-if TYPE_CHECKING:  # its library takes long to load, and only servers with TLS need it
+if TYPE_CHECKING:  # the cryptography library is slow to import, and only needed for TLS
     from rmctl.api.certificate_authority import Authority
 
 
 @dataclass(frozen=True)
 class ServerInfo:
-    """The server, as `rmctl server status` shows it. `started_at` is in unix seconds."""
+    """The server details shown by `rmctl server status`. `started_at` is in Unix seconds."""
 
     version: str
     pid: int
@@ -51,104 +51,103 @@ class ServerInfo:
 
 @dataclass(frozen=True)
 class Caller:
-    """The user behind a request. On the unix socket every user is an admin; elsewhere the token decides."""
+    """The user making a request. Unix socket users are always admins. Otherwise, the token determines the role."""
 
     name: str
     role: str = "admin"
     projects: frozenset[str] | None = None
-    """The projects that the caller is limited to; None for the whole fleet."""
+    """The projects that the caller is restricted to, or None for fleet-wide access."""
     credential: str | None = None
-    """The hash of the stored token or certificate behind the request: the parent of credentials derived from it."""
+    """The hash of the request's stored token or certificate. Credentials derived from it record it as their parent."""
 
     @property
     def is_limited(self) -> bool:
         return self.projects is not None
 
     def sees(self, project: str) -> bool:
-        """Fleet-wide resources have the empty project, which no limited caller has."""
+        """Return True if the caller can access `project`. Scoped callers cannot access "", the fleet-wide project."""
         return self.projects is None or project in self.projects
 
 
 Explainer = Callable[[Tx, Job], Explanation | None]
-"""Explains why a job waits, by the current fleet; None if there is nothing to explain."""
+"""Explains why a job is pending, given the current fleet. Returns None if there is nothing to explain."""
 Executor = Callable[[str, ExecJob | ReadOutput, float], Answer]
-"""(node, command, seconds) to the answer; blocks until the node answers or the seconds have passed."""
+"""Takes (node, command, timeout in seconds), and blocks until the node responds or the timeout expires."""
 Scratch = Callable[[Tx, Sequence[Bundle], FleetView], PlannedFleet]
-"""Prepares a copy of the fleet, on which the previews of one request claim capacity one after the other.
+"""Prepares a copy of the fleet on which one request's previews allocate capacity in sequence.
 
-It removes the claims that the changed bundles give back.
+Allocations that the changed bundles would release are removed first.
 """
 Planner = Callable[[Tx, Bundle, bool, PlannedFleet], Sequence[Preview]]
-"""(transaction, bundle, whether to trace, copy of the fleet) to the place of each of its jobs."""
+"""Takes (transaction, bundle, whether to trace, fleet copy), and returns a placement preview for each job."""
 ServicePlanner = Callable[[Tx, NodeService, PlannedFleet], Sequence[Preview]]
-"""The job of a node service on each of its nodes."""
+"""Returns a preview of a node service's job on each of its nodes."""
 Replayer = Callable[[Tx, int], Replay | None]
-"""Replays a placement decision, by the id of its event."""
+"""Replays a placement decision, given the ID of its event."""
 DrainPlanner = Callable[[Tx, Sequence[str], DrainSpec], Document]
-"""(transaction, nodes, spec) to what a drain would do with each job of these nodes: {jobs, warnings}."""
+"""Takes (transaction, nodes, spec), and returns what a drain would do to each job: {jobs, warnings}."""
 SparePlanner = Callable[[Tx, SparePool, PlannedFleet], str]
-"""Adds the machines that a spare pool would buy. Returns why these are fewer than it lacks, or ""."""
+"""Adds the instances that a spare pool would launch. Returns the reason for any shortfall, or ""."""
 ReservationPlanner = Callable[[Tx, Reservation, PlannedFleet], Document]
-"""The place that a reservation would get now: {fits, candidates, reason}."""
+"""Previews where a reservation would be placed now: {fits, candidates, reason}."""
 
 
 @dataclass(frozen=True)
 class Services:
-    """The services that the routes may use beside the store.
+    """The store and the other services available to routes.
 
-    The server's composition fills it in once; the defaults are those of a server without the feature, which is enough
-    for most tests.
+    Populated once at server startup. Each default disables its feature, which is sufficient for most tests.
     """
 
     store: Store
     now: Callable[[], float]
-    """The time in unix seconds."""
+    """Returns the current time in Unix seconds."""
     server: ServerInfo
     stop: Callable[[], None]
-    """Asks the server to stop, and returns at once."""
+    """Requests a server shutdown and returns immediately."""
     ready: Callable[[], bool] = lambda: True
     token: Callable[[], str] = lambda: ""
-    """Makes a random secret."""
+    """Generates a random secret."""
     tokens: Mapping[str, Caller] = field(default_factory=dict)
-    """Bearer tokens of the settings; the unix socket needs none."""
+    """Static bearer tokens from the settings. The Unix socket requires no token."""
     status_index: StatusIndex = field(default_factory=StatusIndex)
     explain: Explainer = lambda _tx, _job: None
     copy_fleet: Callable[[], FleetView] = FleetView
     scratch: Scratch = lambda _tx, _bundles, view: PlannedFleet(view)
     plan: Planner = lambda _tx, _bundle, _traced, _scratch: ()
     criteria: Sequence[str] = ()
-    """The criteria that the rankings of pools may use."""
+    """The criteria that pool rankings may use."""
     foresee: ReservationPlanner = lambda _tx, _reservation, _scratch: {}
     foresee_drain: DrainPlanner = lambda _tx, _nodes, _spec: {"jobs": [], "warnings": []}
     plan_service: ServicePlanner = lambda _tx, _service, _scratch: ()
     buy_spares: SparePlanner = lambda _tx, _spares, _scratch: ""
     replay: Replayer = lambda _tx, _event: None
     recheck_seconds: float = 25.0
-    """The interval at which the token behind an open stream is checked again."""
+    """How often the token of an open stream is revalidated."""
     hosts: tuple[str, ...] = ()
-    """Host names under which the web pages are served, beside those of loopback."""
+    """Hostnames on which the web UI is served, in addition to loopback."""
     authority: Authority | None = None
-    """Signs client certificates; None without a TLS listener."""
+    """Issues client certificates. None if there is no TLS listener."""
     resumed: Callable[[], None] = lambda: None
-    """Called when effects are no longer held: the server asks every node for its instances."""
+    """Called when effects are resumed, so that the server requests every node's instance list."""
     strays: Callable[[], Sequence[Instance]] = tuple
-    """Running instances that no job wants, while effects are held."""
+    """Returns the running instances that belong to no job, while effects are paused."""
     compare_machines: Callable[[], Sequence[Finding]] = tuple
-    """Asks the providers of machines, and returns what they and the store disagree about."""
+    """Queries the machine providers and returns their discrepancies with the store."""
     settle_machines: Callable[[], Sequence[Finding]] = tuple
-    """As `compare_machines`, and adopts the machines that have no node."""
+    """Like `compare_machines`, but also adopts machines that have no node."""
     preview_catalogs: Callable[[Pool], Mapping[str, TierCatalog]] | None = None
-    """Asks the providers for the catalogs that a pool would get, by tier. None if the server has no cloud."""
+    """Fetches the catalogs that a pool would get, by tier. None if the server has no cloud provider."""
     secrets: SecretFiles | None = None
-    """The values of secrets; None if this server stores none."""
+    """Storage for secret values. None if this server does not store secrets."""
     lend: Callable[[Ref, Path, Path], None] | None = None
-    """Runs the reconciles of a kind in a development session, by its project, file and socket.
+    """Delegates a kind's reconciles to a development session, given its project, file and socket.
 
-    Raises Undefined or NotLent.
+    Raises Undefined or DevSessionRejected.
     """
     shape: Callable[[Ref], Shape] | None = None
-    """The schema of a custom kind in a project, from the file that defines it. Raises Undefined."""
+    """Returns a custom kind's schema in a project, from its definition file. Raises Undefined."""
     shapes: Callable[[], Sequence[Shape]] = tuple
-    """The schemas of the custom kinds that one file defines for all projects."""
+    """Returns the schemas of the custom kinds that have the same definition file in all projects."""
     execute: Executor | None = None
-    """Runs a command beside a job, or reads its output; None if this server reaches no nodes."""
+    """Runs a command in a job's environment, or reads its output. None if this server has no node connections."""

@@ -1,4 +1,4 @@
-"""Presents resources that are in wire form, as lists, watches and the change log deliver them."""
+"""Builds presenters for the wire-format resources returned by lists, watches and the change log."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rmctl.resources.wire import from_wire
 
 
 def presenter_of(document: Document, now: float) -> Presenter[Any]:
-    """A document that does not fit its kind's models still gets a row, so that it cannot fail a whole list."""
+    """Return a document's presenter. An invalid document gets a generic one, so that it cannot fail a whole list."""
     kind = stored_kind(document["kind"])
     spec, status = document.get("spec") or {}, document.get("status") or {}
     try:
@@ -29,15 +29,15 @@ def presenter_of(document: Document, now: float) -> Presenter[Any]:
 
 
 def runs_stopped(document: Document) -> bool:
-    """Whether this is a job that still runs after `rmctl stop`."""
+    """Return True if this is a job that is still running after `rmctl stop`."""
     presenter = presenter_of(document, 0.0)
     return isinstance(presenter, JobPresenter) and presenter.runs_stopped
 
 
 def condition(document: Document, type_: str) -> Mapping[str, Any]:
-    """Empty if the resource has no condition of that type."""
+    """Return the condition of this type, or an empty mapping."""
     conditions = (document.get("status") or {}).get("conditions") or ()
-    return next((found for found in conditions if found.get("type") == type_), {})
+    return next((entry for entry in conditions if entry.get("type") == type_), {})
 
 
 def counted(number: int, singular: str, plural: str) -> str:

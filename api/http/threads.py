@@ -1,4 +1,4 @@
-"""The bridge from the event loop to the store, and from commits back to open streams."""
+"""Runs store operations off the event loop, and notifies open streams of commits."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ from rmctl.store.store import Store
 T = TypeVar("T")
 READERS = 4
 MAX_ATTEMPTS = 5
-"""After so many attempts of one write, its definition file is considered to change all the time."""
+"""After this many attempts at a write, its definition file is assumed to be changing continuously."""
 RETRY_SECONDS = 1.0
 WRITERS = 32
-"""Writer threads only wait for the group commit; many of them share one transaction."""
+"""Writer threads only wait for the group commit, so many of them can share one transaction."""
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_SECONDS = 50.0
-"""The limit on a draft's wait for a thread, and on its CPU time. A busy machine does not make a running draft fail."""
+"""Limits both a draft's wait for a thread and its CPU time, so machine load cannot time out a running draft."""
 SLICE_SECONDS = 0.05
-"""The CPU time that a draft gets between two waits for the writer."""
+"""The CPU time that a draft may use before it yields to the writer."""
 YIELD_SECONDS = 0.25
 WRITE_CHECK_SECONDS = 0.5
 
 
 class _Pacer:
-    """The checkpoint of a draft: it gives way to the writer, and enforces the deadline of the request."""
+    """Called at a draft's checkpoints to yield to the writer and enforce the request's deadline."""
 
     def __init__(self, store: Store, is_closed: Callable[[], bool]) -> None:
         self._store = store
@@ -46,12 +46,12 @@ class _Pacer:
         self._queued_at = time.monotonic()
         self._cpu_deadline = 0.0
         self._slice_ends = 0.0
-        """In CPU time: beside a busy writer, a slice of elapsed time is spent waiting for the GIL."""
+        """Measured in CPU time, because with a busy writer most wall-clock time is spent waiting for the GIL."""
         self._check_at = 0.0
-        """The earliest end of the slice, by the monotonic clock, which is much cheaper to read."""
+        """The earliest time at which the slice can end, on the monotonic clock, which is much cheaper to read."""
 
     def start(self) -> None:
-        """Call it in the thread of the draft."""
+        """Start the CPU timer. Must be called on the draft's thread."""
         if time.monotonic() - self._queued_at > DRAFT_SECONDS:
             raise TimedOut(DRAFT_SECONDS)
         self._cpu_deadline = time.thread_time() + DRAFT_SECONDS
@@ -66,7 +66,7 @@ class _Pacer:
         if used > self._cpu_deadline:
             raise TimedOut(DRAFT_SECONDS)
         if used >= self._slice_ends:
-            # Each statement of the writer releases the GIL, and would have to win it back from this CPU-bound thread.
+            # The writer releases the GIL on every statement, and would have to reacquire it from this CPU-bound thread.
             if self._store.publishing.acquire(timeout=YIELD_SECONDS):
                 self._store.publishing.release()
             self._slice_ends = used + SLICE_SECONDS
@@ -74,7 +74,7 @@ class _Pacer:
 
 
 class _DraftPool:
-    """Runs drafts on a few threads. `pending` counts those that are running or waiting."""
+    """Runs drafts on a small thread pool. `pending` counts running and queued drafts."""
 
     def __init__(self, store: Store, name: str) -> None:
         self._store = store
@@ -105,10 +105,10 @@ class _DraftPool:
 
 
 class Threads:
-    """Runs reads and writes of the store in worker threads, so that the event loop never blocks.
+    """Runs store reads and writes in worker threads, so that routes never block the event loop.
 
-    Every route uses it. A read sees one snapshot. A write is durable when it returns. It may run more than once, so the
-    function that is passed in must change nothing but the store.
+    A read sees a single snapshot. A write is durable once it returns. A write function may run more than once, so it
+    must have no side effects outside the store.
     """
 
     def __init__(self, store: Store) -> None:
@@ -116,8 +116,8 @@ class Threads:
         self._readers = ThreadPoolExecutor(READERS, "http-read")
         self._writers = ThreadPoolExecutor(WRITERS, "http-write")
         self._dry_runs = _DraftPool(store, "http-plan")
-        self._rehearsals = _DraftPool(store, "http-rehearse")
-        """Separate from the dry runs, so that viewers cannot delay real writes."""
+        self._prevalidations = _DraftPool(store, "http-rehearse")
+        """Separate from the dry-run pool, so that viewers cannot delay real writes."""
 
     async def read(self, fn: Callable[[Tx], T]) -> T:
         def snapshot() -> T:
@@ -127,11 +127,11 @@ class Threads:
         return await asyncio.get_running_loop().run_in_executor(self._readers, snapshot)
 
     async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
-        """Run `fn` in a transaction of the writer. A dry run uses a `Draft` instead, and never involves the writer.
+        """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.
 
-        With `rehearse`, `fn` runs on a draft first. A request that is refused there never takes the write lock, and one
-        that passes has its merges and validation cached (see `memo.py`), and its lookups batched (see `read_ahead.py`).
-        `fn` may raise RehearsalOutdated, a limited number of times, to be rehearsed again.
+        With `prevalidate`, `fn` first runs on a draft, so a rejected request never takes the write lock. For an
+        accepted request, merges and validation are cached (`memo.py`) and lookups are batched (`read_ahead.py`). `fn`
+        may raise RehearsalOutdated, a limited number of times, to repeat the draft run.
         """
         if dry_run:
             if self._dry_runs.pending >= MAX_DRY_RUNS:  # each holds its documents in memory
@@ -139,22 +139,22 @@ class Threads:
                 raise Problem(429, "TooManyRequests", message, hint="retry in a few seconds", retry_after=5)
             return await self._dry_runs.run(fn)
         reads = ReadSet()
-        rehearsed = partial(_with_read_ahead, fn, reads)
+        with_read_ahead = partial(_with_read_ahead, fn, reads)
         while rehearse:
-            await self._rehearsals.run(fn, reads)
+            await self._prevalidations.run(fn, reads)
             with suppress(RehearsalOutdated):
-                return await self.run_writing(partial(_write_resolved, self._store.write, rehearsed))
+                return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))
         return await self.run_writing(lambda: _write_resolved(self._store.write, fn))
 
     async def run_writing(self, call: Callable[[], T]) -> T:
-        """Run a call that writes to the store. Raises OutcomeUnknown if the database stops responding meanwhile."""
+        """Run a call that writes to the store. Raises OutcomeUnknown if the database stops responding."""
         return await await_write(self._store, asyncio.get_running_loop().run_in_executor(self._writers, call))
 
     def close(self) -> None:
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()
-        self._rehearsals.close()
+        self._prevalidations.close()
 
 
 def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:
@@ -163,12 +163,12 @@ def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:
 
 
 def _write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:
-    """Run a write, and ask the definition files of custom kinds that it needs.
+    """Run a write, evaluating any custom kind definitions that it depends on.
 
-    Only the file that defines a custom kind can validate a spec, in a process that may take seconds, and a transaction
-    must not wait for that. So `fn` raises Unresolved, an exception that carries a callback, and the transaction rolls
-    back. The callback `resolve` then asks the file, outside of any transaction, and remembers its answer. The next
-    attempt finds the answer and does not raise.
+    Only a custom kind's definition file can validate its spec. That happens in a subprocess and can take seconds, which
+    is too long to hold a transaction open. Instead, `fn` raises Unresolved and the transaction rolls back. The
+    exception's `resolve` callback then evaluates the file outside any transaction and caches the result for the next
+    attempt.
     """
     for _ in range(MAX_ATTEMPTS):
         try:
@@ -180,22 +180,22 @@ def _write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], 
 
 
 class Hub:
-    """Wakes the open streams after each commit.
+    """Notifies open streams after each commit.
 
-    Watches and followed logs wait on it, and then read the changes from the store: a slow stream may miss a signal, but
-    never a change.
+    Watches and log streams wait for the notification and then read the changes from the store, so a slow stream can
+    miss a notification but never a change.
     """
 
     def __init__(self, store: Store) -> None:
         self._streams: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
         self.closed = False
-        store.subscribe(self._committed)
+        store.subscribe(self._on_commit)
 
     @contextmanager
     def stream(self) -> Iterator[asyncio.Event]:
-        """An event that is set after each commit, and stays set once the hub is closed.
+        """Yield an event that is set after each commit and when the hub closes.
 
-        A read that fails ends the stream as a stopping server does, and its client connects again.
+        A failed read ends the stream just as a server shutdown does, and the client reconnects.
         """
         changed = asyncio.Event()
         self._streams[changed] = asyncio.get_running_loop()
@@ -208,7 +208,7 @@ class Hub:
             self._streams.pop(changed, None)
 
     async def read(self, threads: Threads, fn: Callable[[Tx], T]) -> T:
-        """Read for an open stream, which waits while the database is away."""
+        """Perform a read for an open stream, retrying while the database is unavailable."""
         while not self.closed:
             with suppress(Failed):
                 return await threads.read(fn)
@@ -216,22 +216,22 @@ class Hub:
         return await threads.read(fn)
 
     def close(self) -> None:
-        """Close every stream; each sends its last bookmark first. Any thread may call it."""
+        """Close all streams. Each sends a final bookmark first. Safe to call from any thread."""
         self.closed = True
-        self._committed(())
+        self._on_commit(())
 
     @property
     def open_streams(self) -> int:
         return len(self._streams)
 
-    def _committed(self, _notes: Sequence[object]) -> None:
+    def _on_commit(self, _notifications: Sequence[object]) -> None:
         for changed, loop in list(self._streams.items()):
-            with suppress(RuntimeError):  # the loop is closed, and the stream with it
+            with suppress(RuntimeError):  # the stream's event loop is already closed
                 loop.call_soon_threadsafe(changed.set)
 
 
 async def changed_within(changed: asyncio.Event, seconds: float) -> bool:
-    """Wait for the next commit; False after a timeout."""
+    """Wait for the next commit. Return False on timeout."""
     try:
         await asyncio.wait_for(changed.wait(), seconds)
     except TimeoutError:
@@ -240,10 +240,10 @@ async def changed_within(changed: asyncio.Event, seconds: float) -> bool:
 
 
 async def await_write(store: Store, write: asyncio.Future[T]) -> T:
-    """The result of a write that runs in a thread. Raises OutcomeUnknown if the shared database stops responding.
+    """Await a write that is running in a thread. Raises OutcomeUnknown if the shared database stops responding.
 
-    The thread goes on until the database tells it whether the commit was stored, so the server's memory stays right.
-    A write that was not attempted fails by itself when writes are suspended; it gets one more interval to do so.
+    The thread keeps running until it learns whether the commit succeeded, so that in-memory state stays consistent.
+    A write that has not started fails on its own once writes are suspended, and gets one more interval to do so.
     """
     if not store.server:
         return await write

@@ -1,4 +1,4 @@
-"""Opens an undo guard in the transaction of the write that it guards."""
+"""Creates an undo guard in the same transaction as the write that it guards."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from rmctl.store.specs.undo_guards import Guard, Member
 
 MAX_TIMEOUT_SECONDS = 366 * 86_400
 NOT_UNDONE = ("restartedAt",)
-"""Fields of a spec that ask for something once. An undo leaves them as they are."""
+"""Spec fields that request a one-time action. An undo does not revert them."""
 
 
 def undone_fields(spec: Document) -> Document:
@@ -26,21 +26,21 @@ def undone_fields(spec: Document) -> Document:
 
 
 def read_undo_timeout(field: object) -> float | None:
-    """The `undoOnFailure` field of a batch. Raises a 400 problem."""
+    """Parse a batch's `undoOnFailure` field. Raises a 400 problem."""
     match field:
         case None:
             return None
         case {"timeoutSeconds": int() | float() as seconds, **unknown} if not unknown and not isinstance(seconds, bool):
             if 0 < seconds <= MAX_TIMEOUT_SECONDS:
                 return float(seconds)
-            allowed = f"expected more than 0 and at most {MAX_TIMEOUT_SECONDS}"
+            allowed = f"must be greater than 0 and at most {MAX_TIMEOUT_SECONDS}"
             raise bad_request(f"undoOnFailure.timeoutSeconds: {allowed}, got {spelled(seconds)}")
         case _:
             raise bad_request(f'undoOnFailure: expected {{"timeoutSeconds": NUMBER}}, got {spelled(field)}')
 
 
 def guard_rollout(tx: Tx, caller: Caller, resource: AnyResource) -> None:
-    """Guard the generation that was just written over an earlier one, if it has `onFailure: undo`."""
+    """Create a guard for a newly written generation if the resource has `onFailure: undo`."""
     if _undoes_on_failure(resource) and not _is_restart(tx, resource):
         undo_guards.create(tx, _guard(_rollout_guard_id(resource), caller, [_member(resource, changed=True)]))
 
@@ -48,9 +48,9 @@ def guard_rollout(tx: Tx, caller: Caller, resource: AnyResource) -> None:
 def guard_batch(
     tx: Tx, caller: Caller, written: Sequence[tuple[AnyResource, bool]], timeout_seconds: float | None
 ) -> list[str]:
-    """The ids of the guards that decide a batch's fate. With a timeout, one guard is opened for the whole batch.
+    """Return the IDs of the guards that can roll this batch back. With a timeout, create one for the whole batch.
 
-    `written` tells for each resource whether the batch replaced its spec.
+    `written` pairs each resource with whether the batch changed its spec.
     """
     if timeout_seconds is None:
         ids = (_rollout_guard_id(resource) for resource, changed in written if changed and _undoes_on_failure(resource))

@@ -1,1 +1,1 @@
-"""Kinds that files define: how they are found, checked, and run."""
+"""Custom kinds: discovers, validates and runs their definition files."""

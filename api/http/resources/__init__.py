@@ -1,1 +1,1 @@
-"""Resources over HTTP: read, write, watch."""
+"""HTTP routes for reading, writing and watching resources."""

@@ -1,4 +1,4 @@
-"""Whether everything that one apply brings would get a place now."""
+"""Previews whether all jobs and reservations in an apply could be scheduled now."""
 
 from __future__ import annotations
 
@@ -30,14 +30,15 @@ MACHINE_FIELDS = (
     "pricePerHour",
     "jobs",
 )
-"""What a caller that is limited to projects learns about an instance that its plan would launch."""
+"""The fields of a planned instance that are visible to a project-scoped caller."""
 
 
 class Foresight(NamedTuple):
-    """`items` has the places of each written resource, in their order; `bought` the machines and their price.
+    """The placement preview for an apply. An apply with errors is rejected and gets no preview.
 
-    `admission` is `{kind, unplaceable}`: `ok`, or `noCapacity` with all that would have to wait. An apply with errors
-    gets no foresight: it is refused.
+    `items` holds the placements for each written resource, in order. `launches` holds the instances to launch and their
+    cost. `admission` is `{kind, unplaceable}`, where `kind` is `ok` or `noCapacity` and `unplaceable` lists everything
+    that would have to wait.
     """
 
     items: tuple[Document, ...]
@@ -46,7 +47,7 @@ class Foresight(NamedTuple):
 
 
 def copy_fleet(tx: Tx, services: Services) -> FleetView:
-    """A copy of the fleet that matches the snapshot of a draft. Call it before anything else reads from `tx`."""
+    """Return a copy of the fleet that is consistent with the draft's snapshot. Must be the first read on `tx`."""
     with services.store.publishing:
         changes.head(tx)  # SQLite takes the snapshot at the first read
         return services.copy_fleet()
@@ -61,9 +62,9 @@ def foresee(
     *,
     traced: bool = False,
 ) -> Foresight:
-    """Place everything that was written in `tx`, one after the other: each takes up capacity before the next.
+    """Place the resources written in `tx` in order, allocating capacity for each before placing the next.
 
-    `fleet` comes from `copy_fleet`.
+    `fleet` must come from `copy_fleet`.
     """
     items: list[Document] = []
     unplaceable: list[Document] = []
@@ -79,44 +80,52 @@ def foresee(
                     previews = services.plan_service(tx, owner, scratch)
                 item["placements"] = [_preview_document(preview) for preview in previews]
                 item["warnings"] = [text for preview in previews for text in _warnings(preview)]
-                unplaceable += [_waiting(owner.ref, each) for each in previews if each.answer == "unschedulable"]
+                unplaceable += [
+                    _unplaceable_document(owner.ref, preview)
+                    for preview in previews
+                    if preview.answer == "unschedulable"
+                ]
             case Reservation() as reservation:
-                item["preview"] = found = services.foresee(tx, reservation, scratch)
-                if caller.is_limited:  # it names reservations of any project, and the caller may not preempt them
-                    found.pop("preemptible", None)
-                if not found.get("fits", True):
-                    unplaceable.append({**_named(reservation.ref), "reason": found.get("reason", "")})
+                item["preview"] = reservation_preview = services.foresee(tx, reservation, scratch)
+                if caller.is_limited:  # lists other projects' reservations, which the caller cannot preempt
+                    reservation_preview.pop("preemptible", None)
+                if not reservation_preview.get("fits", True):
+                    unplaceable.append(
+                        {**_ref_document(reservation.ref), "reason": reservation_preview.get("reason", "")}
+                    )
             case SparePool() as spares:
                 obstacle = services.buy_spares(tx, spares, scratch)
-                item["warnings"] = [f"{spares.ref} would lack spares: {obstacle}"] if obstacle else []
+                item["warnings"] = [f"{spares.ref} would be short of spares: {obstacle}"] if obstacle else []
             case _:
                 pass
         items.append(item)
-    bought: Document = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.purchases else {}
-    if caller.is_limited and bought:  # budgets and the provider's settings are part of the pool
-        bought["machines"] = [{name: one[name] for name in MACHINE_FIELDS if name in one} for one in bought["machines"]]
-        bought["spend"] = []
+    launches: Document = {"machines": scratch.machines(), "spend": scratch.spend()} if scratch.purchases else {}
+    if caller.is_limited and launches:  # budgets and provider settings are private to the pool
+        launches["machines"] = [
+            {name: machine[name] for name in MACHINE_FIELDS if name in machine} for machine in launches["machines"]
+        ]
+        launches["spend"] = []
     kind = "noCapacity" if unplaceable else "ok"
-    return Foresight(tuple(items), bought, {"kind": kind, "unplaceable": unplaceable})
+    return Foresight(tuple(items), launches, {"kind": kind, "unplaceable": unplaceable})
 
 
-def _named(ref: Ref) -> Document:
+def _ref_document(ref: Ref) -> Document:
     return {"kind": ref.kind, "name": ref.name, "project": ref.project}
 
 
-def _waiting(owner: Ref, preview: Preview) -> Document:
-    found = _named(owner)
+def _unplaceable_document(owner: Ref, preview: Preview) -> Document:
+    document = _ref_document(owner)
     key = job_key(preview.job)
     if key is not None:
-        found |= {"job": key.people, "replicaIndex": ROLES.index(key.role), "jobName": key.job}
-    return {**found, "reason": preview.sentence}
+        document |= {"job": key.people, "replicaIndex": ROLES.index(key.role), "jobName": key.job}
+    return {**document, "reason": preview.sentence}
 
 
 def _warnings(preview: Preview) -> Iterator[str]:
-    """Why the job would wait, and how it would be disturbed. These are not errors: the bundle can be applied."""
+    """Yield the reasons a job would wait or be disrupted. These are only warnings: the bundle can still be applied."""
     name = preview.job if preview.job.startswith("job/") else shown("job", preview.job)
     if preview.answer == "unschedulable":
-        yield f"{name} would wait: {preview.sentence}"
+        yield f"{name} would be unschedulable: {preview.sentence}"
     for warning in preview.warnings:
         yield f"{name} {warning}"
     for capability in preview.missing:

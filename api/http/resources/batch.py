@@ -1,4 +1,4 @@
-"""`POST /apis/rmctl/v1/batch`: applies a set of documents in one transaction, or none of them."""
+"""`POST /apis/rmctl/v1/batch`: atomically applies a set of documents."""
 
 from __future__ import annotations
 
@@ -49,27 +49,27 @@ class Batch(NamedTuple):
 
 
 class BatchRoutes(RouteGroup):
-    """The route of `rmctl apply`."""
+    """The route behind `rmctl apply`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/batch", self.post, methods=["POST"])]
 
     async def post(self, request: Request) -> Response:
-        asks = queries.flag(request.query_params, "admission")
-        options, submissions, rehearse = await read_request(request, planned=asks)
+        wants_admission = queries.flag(request.query_params, "admission")
+        options, submissions, rehearse = await read_request(request, planned=wants_admission)
         caller = messages.caller(request)
-        if asks and not options.dry_run:
-            raise bad_request("admission: requires dryRun; `POST /apis/rmctl/v1/plan` never stores anything")
+        if wants_admission and not options.dry_run:
+            raise bad_request("admission: requires dryRun; or use `POST /apis/rmctl/v1/plan`, which is read-only")
         replay = new_replay() if rehearse and not options.dry_run else None
 
-        # This function does not run here. `Threads.write` hands it to a worker thread, where the writer of the store
-        # calls it inside of a transaction, which it may share with the writes of other requests.
+        # `Threads.write` passes this function to a worker thread, where the store's writer calls it inside a
+        # transaction that may be shared with other requests' writes.
         #
-        # It can run more than once: first on a draft, if the batch is large, and again after each
-        # `Unresolved`, which asks for the answer of a definition file (see `_write_resolved` in threads.py). So it must
-        # change nothing but the store. An exception rolls back everything that it wrote, and becomes the response.
+        # It can run more than once: first on a draft if the batch is large, and again after each `Unresolved`, which
+        # requests a result from a definition file (see `_write_resolved` in threads.py). It must therefore have no side
+        # effects outside the store. An exception rolls back all of its writes and becomes the response.
         def apply_and_audit(tx: Tx) -> tuple[list[writes.Written], Foresight | None, tuple[str, ...], list[str]]:
-            fleet = copy_fleet(tx, self._services) if asks else None
+            fleet = copy_fleet(tx, self._services) if wants_admission else None
             written = apply(tx, submissions, options, self._services.criteria, audited=caller, replay=replay)
             changed = [(result.resource, result.outcome == "configured" and result.spec_moved) for result in written]
             return (
@@ -79,10 +79,10 @@ class BatchRoutes(RouteGroup):
                 guard_batch(tx, caller, changed, options.undo_timeout_seconds) if not options.dry_run else [],
             )
 
-        written, seen, pause, guards = await self._threads.write(
+        written, preview, pause_notices, guards = await self._threads.write(
             apply_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
-        respond = partial(_response, written, seen, pause, guards)
+        respond = partial(_response, written, preview, pause_notices, guards)
         return await asyncio.to_thread(respond) if rehearse else respond()
 
 
@@ -91,19 +91,19 @@ def new_replay() -> Replay[writes.Written]:
 
 
 def _response(
-    written: Sequence[writes.Written], seen: Foresight | None, pause: Sequence[str], guards: list[str]
+    written: Sequence[writes.Written], preview: Foresight | None, pause_notices: Sequence[str], guards: list[str]
 ) -> Response:
-    warnings = [*pause, *(about(result.resource.ref, text) for result in written for text in result.warnings)]
-    answer: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
-    if seen is not None:
-        answer["admission"] = seen.admission
+    warnings = [*pause_notices, *(about(result.resource.ref, text) for result in written for text in result.warnings)]
+    body: Document = {"kind": "BatchResult", "apiVersion": "rmctl/v1", "items": list(map(result_document, written))}
+    if preview is not None:
+        body["admission"] = preview.admission
     if guards:
-        answer["undoGuards"] = guards
-    return messages.json_response(answer, warnings=warnings)
+        body["undoGuards"] = guards
+    return messages.json_response(body, warnings=warnings)
 
 
 async def read_request(request: Request, *, planned: bool) -> Batch:
-    """The batch in a request, if its caller may write all of it and it is within the limits. Raises a problem."""
+    """Parse the batch in a request, and check the caller's access and the size limits. Raises Problem."""
     defaults, media = write_options(request), messages.document_media(request)
 
     def read(data: bytes) -> Batch:
@@ -121,31 +121,31 @@ def about(ref: Ref, warning: str) -> str:
 
 
 def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence[object], str | None]:
-    """(options, documents, project of the documents that name none). Raises a 400 problem."""
+    """Return (options, documents, default project). Raises a 400 problem."""
     if not isinstance(body, dict):
         raise bad_request(f"expected an object with documents, got {spelled(body)}")
     unknown = next((key for key in body if key not in KEYS), None)
     if unknown is not None:
-        raise bad_request(f"unknown field {envelope.printable(unknown)}; a batch has {', '.join(KEYS)}")
+        raise bad_request(f"unknown field {envelope.printable(unknown)}; valid fields: {', '.join(KEYS)}")
     documents = body.get("documents")
     if not isinstance(documents, list) or not documents:
         raise bad_request("documents: expected a non-empty list of objects")
     if len(documents) > MAX_DOCUMENTS:
-        raise bad_request(f"documents: at most {MAX_DOCUMENTS}", hint=limits.SPLIT)
-    dry = body.get("dryRun")
-    if dry not in (None, False, True, "", "All"):
+        raise bad_request(f"documents: must have at most {MAX_DOCUMENTS} items", hint=limits.SPLIT)
+    dry_run = body.get("dryRun")
+    if dry_run not in (None, False, True, "", "All"):
         raise bad_request('dryRun: expected true, false or "All"')
     if not isinstance(body.get("force") or False, bool):
         raise bad_request("force: expected true or false")
     project = body.get("project")
     if project is not None and not isinstance(project, str):
-        raise bad_request("project: expected text")
+        raise bad_request("project: expected a string")
     return (
         replace(
             options,
             manager=queries.checked_manager(body.get("fieldManager") or options.manager),
             force=bool(body.get("force")) or options.force,
-            dry_run=bool(dry) or options.dry_run,
+            dry_run=bool(dry_run) or options.dry_run,
             undo_timeout_seconds=read_undo_timeout(body.get("undoOnFailure")),
         ),
         documents,
@@ -154,18 +154,18 @@ def read_batch(body: Any, options: WriteOptions) -> tuple[WriteOptions, Sequence
 
 
 def read_submissions(documents: Sequence[object], project: str | None = None) -> list[Submission]:
-    """Read the envelopes, without access to the store. Raises one problem with the errors of all documents."""
+    """Parse the envelopes without accessing the store. Raises a single problem with the errors of all documents."""
     submissions: list[Submission] = []
-    refused: Refusals = []
+    problems: Refusals = []
     for index, document in enumerate(documents):
         try:
-            submissions.append(envelope.read(_in_project(document, project)))
+            submissions.append(envelope.read(_with_default_project(document, project)))
         except Invalid as error:
-            refused.append((index, translate(error, _guess_ref(document)) or bad_request(str(error))))
-    if not refused:
-        refused = _find_duplicates(submissions)
-    if refused:
-        raise combine(refused)
+            problems.append((index, translate(error, _guess_ref(document)) or bad_request(str(error))))
+    if not problems:
+        problems = _find_duplicates(submissions)
+    if problems:
+        raise combine(problems)
     return submissions
 
 
@@ -178,12 +178,12 @@ def apply(
     audited: Caller | None = None,
     replay: Replay[writes.Written] | None = None,
 ) -> list[writes.Written]:
-    """Apply all documents or none; results have the order of the documents.
+    """Apply all documents atomically, and return the results in document order.
 
-    The audit log attributes the writes to `audited`. `replay` carries them from the rehearsal to the real write.
+    The writes are audited as `audited`. `replay` carries them over from the dry run to the real write.
 
-    Raises one problem with the errors of all documents. Raises Unresolved, with one callback for all of them, if the
-    definition files of custom kinds must be asked first.
+    Raises a single problem with the errors of all documents. Raises Unresolved, with one callback for all documents, if
+    custom kind definitions must be evaluated first.
     """
     lookups = References(tx, {submission.ref: submission.spec for submission in submissions}, criteria=criteria)
 
@@ -195,7 +195,7 @@ def apply(
 
     def write_or_replay(submission: Submission) -> writes.Written:
         ref = submission.ref
-        if replay is None or ref.kind in OPERATIONS:  # their deadlines count from the time of the write
+        if replay is None or ref.kind in OPERATIONS:  # their deadlines are relative to the write time
             return write(submission)
         return replay.run(tx, ref, partial(write, submission), partial(writes.is_still_admitted, ref, options, lookups))
 
@@ -205,26 +205,26 @@ def apply(
 
 
 def write_all(calls: Iterable[tuple[Ref, Callable[[], T]]]) -> list[T]:
-    """Make one write for each resource, and return the results. Raises like `apply`."""
+    """Perform one write per resource and return the results. Raises the same errors as `apply`."""
     written: list[T] = []
-    refused: Refusals = []
+    problems: Refusals = []
     unresolved: list[Unresolved] = []
     for index, (ref, write) in enumerate(calls):
         try:
             written.append(write())
         except Unresolved as error:
             unresolved.append(error)
-        except (Denied, TimedOut):  # these end the whole request
+        except (Denied, TimedOut):  # these abort the whole request
             raise
         except (Problem, Invalid, Undefined, StoreError) as error:
             problem = translate(error, ref)
             if problem is None:
                 raise
-            refused.append((index, problem))
+            problems.append((index, problem))
     if unresolved:
         raise Unresolved(unresolved[0].ref, partial(_resolve_all, unresolved))
-    if refused:
-        raise combine(refused)
+    if problems:
+        raise combine(problems)
     return written
 
 
@@ -250,7 +250,7 @@ def result_document(written: writes.Written) -> Document:
         result["changes"] = [change.model_dump(mode="json", by_alias=True) for change in written.changes]
     if written.outcome == "configured" and written.spec_moved:
         result["replaced"] = written.resource.generation - 1
-    hint = written.hint or _starts_nothing(written.resource)
+    hint = written.hint or _schedule_hint(written.resource)
     if hint:
         result["hint"] = hint
     if written.kept:
@@ -258,14 +258,14 @@ def result_document(written: writes.Written) -> Document:
     return {**result, "object": to_wire(written.resource)}
 
 
-def _starts_nothing(resource: object) -> str:
-    """A schedule that wakes a job does not run it, as its name suggests."""
+def _schedule_hint(resource: object) -> str:
+    """Return a hint for a schedule that targets a job: despite its name, it only triggers a reconcile."""
     jobs = [wakes.key for wakes in resource.spec.wakes if wakes.kind == "job"] if isinstance(resource, Schedule) else []
-    return f"this starts nothing: put `schedule` into the entry of {jobs[0]} in its bundle" if jobs else ""
+    return f"this does not start the job: set `schedule` on {jobs[0]} in its bundle instead" if jobs else ""
 
 
-def _in_project(document: object, project: str | None) -> object:
-    """The document, with the project of the batch unless it names one."""
+def _with_default_project(document: object, project: str | None) -> object:
+    """Return the document with the batch's project filled in, unless it already specifies one."""
     if project is None or not isinstance(document, dict):
         return document
     metadata = document.get("metadata")
@@ -276,18 +276,18 @@ def _in_project(document: object, project: str | None) -> object:
 
 def _find_duplicates(submissions: Sequence[Submission]) -> Refusals:
     first: dict[Ref, int] = {}
-    refused: Refusals = []
+    problems: Refusals = []
     for index, submission in enumerate(submissions):
         earlier = first.setdefault(submission.ref, index)
         if earlier != index:
             text = f"defined twice (documents {earlier + 1} and {index + 1})"
             message = f"{submission.ref}: {text}"
-            refused.append((index, Problem(422, "Invalid", message, ref=submission.ref, causes=[Cause(message)])))
-    return refused
+            problems.append((index, Problem(422, "Invalid", message, ref=submission.ref, causes=[Cause(message)])))
+    return problems
 
 
 def _guess_ref(document: object) -> Ref | None:
-    """The resource that an invalid document seems to describe, for the error message."""
+    """Return a best-effort reference for an invalid document, for use in the error message."""
     if not isinstance(document, dict) or not isinstance(document.get("metadata"), dict):
         return None
     kind, name = document.get("kind"), document["metadata"].get("name")

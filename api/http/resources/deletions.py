@@ -1,4 +1,4 @@
-"""Messages about deletions: why one is blocking a write, and which resources still use a deleted template."""
+"""Errors and warnings about pending deletions, and about deleted templates that are still in use."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MAX_NAMED_USERS = 5
 
 
 def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Problem:
-    """The 409 for a write to a resource that is being deleted, with what the deletion is waiting for."""
+    """Return the 409 for a write to a resource that is being deleted, including what is blocking the deletion."""
     ref, since = resource.ref, resource.deletion_timestamp
     assert since is not None
     for job in resources.children(tx, resource.uid):
@@ -29,13 +29,13 @@ def still_deleting(tx: Tx, resource: AnyResource, caller: Caller | None) -> Prob
 
 
 def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tuple[str, ...]:
-    """A warning if the deleted resource is a template that bundles or node services use."""
+    """Return a warning if the deleted resource is a template that is still used by bundles or node services."""
     if deleted.ref.kind != "template":
         return ()
     refs = (ref for ref in referrers.find(tx, deleted.ref) if ref.kind != "node" and caller.sees(ref.project))
     users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
     if not users:
         return ()
-    consequence = "jobs that require it cannot be updated, and the others restart without its fields"
-    restore = scoped(f"`rmctl undo {deleted.ref}` restores it", deleted.project)
+    consequence = "jobs that require it cannot be updated, and other jobs will restart without its fields"
+    restore = scoped(f"run `rmctl undo {deleted.ref}` to restore it", deleted.project)
     return (f"{deleted.ref} is used by {abridged(users, MAX_NAMED_USERS)}: {consequence}; {restore}",)

@@ -1,4 +1,4 @@
-"""The routes of resources, which are the same for every kind."""
+"""Generic resource routes, shared by all kinds."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Warnings = tuple[str, ...]
 
 
 class RouteGroup:
-    """The base of the classes whose methods are endpoints. Each lists its own in a method `routes`."""
+    """Base class for a group of endpoints. Each subclass lists its endpoints in a `routes` method."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
@@ -71,17 +71,17 @@ class ResourceRoutes(RouteGroup):
         exact = request.query_params.get("resourceVersionMatch") == "Exact"
         as_table = tables.accepts_table(request.headers.get("accept", ""))
 
-        names_tiers = as_table and kind.name == "node"
+        needs_tiers = as_table and kind.name == "node"
 
         def read(tx: Tx) -> tuple[lists.Page, Tiers, Warnings]:
             tx.corrupt_rows = corrupt
             lists.check_revision(tx, revision, exact=exact)
-            tiers = read_tiers(tx) if names_tiers else NO_TIERS
+            tiers = read_tiers(tx) if needs_tiers else NO_TIERS
             notices = (*pause_warnings(tx), *list_warnings(tx, kind.name, project)) if as_table else ()
             page = lists.page(tx, kind, project, listing)
             if caller.is_limited and not kind.namespaced:
                 page = replace(
-                    page, items=tuple(messages.dumps(projects.redact(one, caller)) for one in page.documents)
+                    page, items=tuple(messages.dumps(projects.redact(item, caller)) for item in page.documents)
                 )
             return page, tiers, notices
 
@@ -89,7 +89,7 @@ class ResourceRoutes(RouteGroup):
         page, tiers, notices = await self._threads.read(read)
         warnings = list(notices)
         omitted = [ref for ref in corrupt if caller.sees(ref.project)]
-        warnings += [f"{ref} is left out: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in omitted]
+        warnings += [f"{ref} was omitted: {presentation.CORRUPT}; {presentation.recovery_hint(ref)}" for ref in omitted]
         metadata: Document = {"resourceVersion": str(page.revision)}
         if page.token:
             metadata["continue"] = page.token
@@ -99,8 +99,8 @@ class ResourceRoutes(RouteGroup):
             now, include = self._services.now(), included_objects(request)
             table = tables.table(page.documents, now=now, include=include, metadata=metadata, tiers=tiers)
             return messages.json_response(table, warnings=warnings)
-        envelope_of_list = {"kind": f"{kind.name}List", "apiVersion": API_VERSION, "metadata": metadata}
-        return messages.list_response(envelope_of_list, page.items, warnings=warnings)
+        list_envelope = {"kind": f"{kind.name}List", "apiVersion": API_VERSION, "metadata": metadata}
+        return messages.list_response(list_envelope, page.items, warnings=warnings)
 
     async def resource(self, request: Request) -> Response:
         ref = ref_of(request)
@@ -121,8 +121,8 @@ class ResourceRoutes(RouteGroup):
         def read(tx: Tx) -> tuple[Document, Warnings]:
             return show(tx, resources.get(tx, ref)), (*pause_warnings(tx), *turn_warnings(tx, ref)) if as_table else ()
 
-        found, warnings = await self._threads.read(read)
-        return await self._respond(request, projects.redact(found, messages.caller(request)), warnings=warnings)
+        document, warnings = await self._threads.read(read)
+        return await self._respond(request, projects.redact(document, messages.caller(request)), warnings=warnings)
 
     async def _create(self, request: Request, kind: Kind, project: str | None) -> Response:
         options = write_options(request)
@@ -145,7 +145,7 @@ class ResourceRoutes(RouteGroup):
         media = messages.media_type(request)
         if media == patches.APPLY:
             if not request.query_params.get("fieldManager"):
-                raise bad_request("fieldManager: required to apply")
+                raise bad_request("fieldManager: required for an apply patch")
             document = await messages.parse_with(json_yaml.load_yaml, await messages.body(request))
             submission = envelope.read(document, kind=kind_of(request), project=ref.project or None, name=ref.name)
             return await self._write(
@@ -170,12 +170,12 @@ class ResourceRoutes(RouteGroup):
             kind_of(request).name in limits.ALWAYS_REHEARSED
             or len(await messages.body(request)) > limits.SMALL_BODY_BYTES
         )
-        written, document, pause = await self._threads.write(
+        written, document, pause_notices = await self._threads.write(
             write_and_audit, dry_run=options.dry_run, rehearse=rehearse
         )
         code = 201 if written.outcome == "created" else 200
         response = await self._respond(
-            request, document, code, (*pause, *written.warnings, *written.interrupted.warnings())
+            request, document, code, (*pause_notices, *written.warnings, *written.interrupted.warnings())
         )
         response.headers["Rmctl-Outcome"] = written.outcome
         return response
@@ -198,13 +198,13 @@ class ResourceRoutes(RouteGroup):
         def delete_and_audit(tx: Tx) -> tuple[Document, Warnings]:
             if orphan:
                 writes.refuse_orphans(tx, ref)
-            was, now = writes.delete(tx, ref, uid=preconditions.get("uid"), resource_version=version)
-            if not was.deleting:
-                audit.record_write(tx, caller, was, "deleted")
-            in_use = deletions.warn_of_template_users(tx, was, caller)
-            if now is None:
-                return deletion_status(was), in_use
-            return show(tx, now), (*pause_warnings(tx), *warn_of_lost_volumes(tx, now), *in_use)
+            before, after = writes.delete(tx, ref, uid=preconditions.get("uid"), resource_version=version)
+            if not before.deleting:
+                audit.record_write(tx, caller, before, "deleted")
+            in_use = deletions.warn_of_template_users(tx, before, caller)
+            if after is None:
+                return deletion_status(before), in_use
+            return show(tx, after), (*pause_warnings(tx), *warn_of_lost_volumes(tx, after), *in_use)
 
         document, warnings = await self._threads.write(delete_and_audit, dry_run=dry_run)
         return messages.json_response(document, warnings=warnings)
@@ -213,7 +213,7 @@ class ResourceRoutes(RouteGroup):
         body = await messages.body(request)
         options = await messages.parse(body) if body.strip() else {}
         if not isinstance(options, dict) or not isinstance(options.get("preconditions") or {}, dict):
-            raise bad_request("DeleteOptions: expected an object, and an object in preconditions")
+            raise bad_request("DeleteOptions: the body and its preconditions field must be objects")
         return options
 
     async def _watch(self, request: Request, kind: Kind, project: str | None, listing: queries.Listing) -> Response:
@@ -236,7 +236,7 @@ class ResourceRoutes(RouteGroup):
         return messages.with_warnings(response, await self._threads.read(pause_warnings))
 
     async def _tiers(self, kind: Kind) -> Tiers:
-        """The tiers that a table of this kind names."""
+        """Return the tier names needed to render a table of this kind."""
         return await self._threads.read(read_tiers) if kind.name == "node" else NO_TIERS
 
     async def _respond(
@@ -257,7 +257,7 @@ def read_tiers(tx: Tx) -> Tiers:
 def read_watch(
     query: queries.Query, kind: Kind, project: str | None, listing: queries.Listing, shape: watches.Shape
 ) -> watches.Watch:
-    """The watch that a query asks for. Raises a 400 problem."""
+    """Parse the options of a watch request. Raises a 400 problem."""
     revision = queries.revision(query)
     initial = queries.flag(query, "sendInitialEvents")
     without_snapshot = "sendInitialEvents" in query and not initial
@@ -280,11 +280,11 @@ def unchanged(document: Document) -> Document:
 
 
 def kind_of(request: Request) -> Kind:
-    """Raises NotFound if there is no such kind, or if it is cluster-wide and the path names a project."""
+    """Return the path's kind. Raises a 404 if it is unknown, or is cluster-scoped but the path has a project."""
     plural = request.path_params["plural"]
     kind = kind_of_plural(plural)
     if kind is None:
-        raise Problem(404, "NotFound", f'there is no kind "{envelope.printable(plural)}"')
+        raise Problem(404, "NotFound", f'kind "{envelope.printable(plural)}" not found')
     if "project" in request.path_params and not kind.namespaced:
         raise Problem(404, "NotFound", f"{kind.plural} are cluster-wide: use /apis/rmctl/v1/{kind.plural}")
     return kind
@@ -298,7 +298,7 @@ def project_of(request: Request) -> str | None:
 
 
 def ref_of(request: Request) -> Ref:
-    """The resource of a path; without a project in the path, it is in `default`."""
+    """Return the resource that the path refers to. The project defaults to `default`."""
     kind = kind_of(request)
     project = (project_of(request) or envelope.DEFAULT_PROJECT) if kind.namespaced else ""
     ref = Ref(kind.name, request.path_params["name"], project)
@@ -308,7 +308,7 @@ def ref_of(request: Request) -> Ref:
 
 
 def requested_ref(request: Request) -> Ref:
-    """The resource of a path, which may have either name of a job."""
+    """Like `ref_of`, but accept either a job's display name or its wire name."""
     ref = ref_of(request)
     key = job_key(ref.name) if ref.kind == "job" else None
     return ref._replace(name=key.wire) if key else ref
@@ -327,14 +327,14 @@ def included_objects(request: Request) -> tables.Include:
 
 
 def is_dry_run(request: Request, options: Document) -> bool:
-    """Both the query and the options in the body can ask for a dry run."""
-    asked = options.get("dryRun") or []
-    if asked not in ([], ["All"]):
+    """Return True if either the query or the options in the body request a dry run."""
+    requested = options.get("dryRun") or []
+    if requested not in ([], ["All"]):
         raise bad_request('dryRun: expected ["All"]')
-    return write_options(request).dry_run or bool(asked)
+    return write_options(request).dry_run or bool(requested)
 
 
-def deletion_status(was: AnyResource) -> Document:
-    """The response for a resource that was removed at once."""
-    details = {"name": was.name, "group": "rmctl", "kind": was.ref.kind, "uid": was.uid}
+def deletion_status(deleted: AnyResource) -> Document:
+    """Return the response body for a resource that was removed immediately."""
+    details = {"name": deleted.name, "group": "rmctl", "kind": deleted.ref.kind, "uid": deleted.uid}
     return {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details}

@@ -1,4 +1,4 @@
-"""Ownership of fields by their managers: conflicts, changes by a write, and migration from client-side apply."""
+"""Field ownership for server-side apply: conflicts, ownership transfer, and migration from client-side apply."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import managed_fields
 
 CLIENT_SIDE, SERVER_SIDE = "kubectl-client-side-apply", "kubectl"
-"""The field managers that kubectl uses for the two ways to apply."""
+"""kubectl's field manager names for client-side and server-side apply."""
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 Owners = Mapping[str, Document]
 
 
 class KeptField(NamedTuple):
-    """A field that keeps the value `standing` of another manager, and does not get the value `asked`."""
+    """A field that retains another manager's value (`standing`) instead of the requested value (`asked`)."""
 
     field: str
     asked: Any
@@ -29,7 +29,7 @@ class KeptField(NamedTuple):
 
 
 def owned_fields(resource: AnyResource) -> Document:
-    """The parts of a resource that field managers can own."""
+    """Return the parts of a resource that field managers can own."""
     return {
         "spec": resource.document,
         "labels": dict(resource.labels),
@@ -38,32 +38,32 @@ def owned_fields(resource: AnyResource) -> Document:
 
 
 def manifest_path(path: merge.Path) -> str:
-    """The path in a manifest, where labels and annotations are in metadata."""
+    """Return the path as written in a manifest, where labels and annotations are under `metadata`."""
     return ".".join(path if path[0] == "spec" else ("metadata", *path))
 
 
 def sort_conflicts(
     conflicts: tuple[merge.FieldConflict, ...], last_applied: Mapping[str, Any], desired: Mapping[str, Any]
 ) -> tuple[tuple[merge.FieldConflict, ...], ...]:
-    """(fields to leave alone, fields to take over, fields to refuse).
+    """Partition conflicts into (fields to skip, fields to take over, fields to reject).
 
-    The manager leaves a field alone if it applies the same value as the last time, and takes it over if it applies a
-    new value. A field that it did not apply before is refused.
+    A field is skipped if the manager applies the same value as last time, and taken over if it applies a new value. A
+    field that the manager has not applied before is rejected.
     """
     before, after = merge.leaves(last_applied), merge.leaves(desired)
-    left, taken, refused = [], [], []
+    skipped, taken, rejected = [], [], []
     for conflict in conflicts:
         if conflict.path not in before:
-            refused.append(conflict)
+            rejected.append(conflict)
         elif merge.same(before[conflict.path], after[conflict.path]):
-            left.append(conflict)
+            skipped.append(conflict)
         else:
             taken.append(conflict)
-    return tuple(left), tuple(taken), tuple(refused)
+    return tuple(skipped), tuple(taken), tuple(rejected)
 
 
 def kept_fields(
-    left: Iterable[merge.FieldConflict], desired: Mapping[str, Any], current: Mapping[str, Any]
+    skipped: Iterable[merge.FieldConflict], desired: Mapping[str, Any], current: Mapping[str, Any]
 ) -> tuple[KeptField, ...]:
     return tuple(
         KeptField(
@@ -72,12 +72,12 @@ def kept_fields(
             _value_at(current, conflict.path),
             conflict.manager,
         )
-        for conflict in left
+        for conflict in skipped
     )
 
 
 def _value_at(document: Mapping[str, Any], path: merge.Path) -> Any:
-    """The current value, or None."""
+    """Return the value at `path`, or None."""
     value: Any = document
     for key in path:
         value = value.get(key) if isinstance(value, Mapping) else None
@@ -85,38 +85,38 @@ def _value_at(document: Mapping[str, Any], path: merge.Path) -> Any:
 
 
 def after_apply(owners: Owners, manager: str, desired: Document, taken: Iterable[merge.Path] = ()) -> Owners:
-    """The manager owns the fields that it applied; other managers lose the fields that it has `taken`."""
+    """Return the owners after an apply: `manager` owns what it applied, and other managers lose the `taken` fields."""
     paths = tuple(taken)
     others = {name: merge.without_paths(fields, paths) for name, fields in owners.items() if name != manager}
     return {**others, manager: merge.select_paths(desired, merge.leaves(desired))}
 
 
 def store_update(tx: Tx, uid: str, manager: str, old: Document, new: Document, owners: Mapping[str, Document]) -> None:
-    """The manager also owns the fields that it changed, which other managers lose."""
+    """Record an update, transferring the changed fields from their previous owners to `manager`."""
     changed = merge.changed(old, new)
-    mine = merge.select_paths(new, merge.leaves(owners.get(manager, {})).keys() | changed)
-    if mine != owners.get(manager, {}):
-        managed_fields.put(tx, uid, manager, mine)
-    _take_away(tx, uid, {name: fields for name, fields in owners.items() if name != manager}, tuple(changed))
+    owned = merge.select_paths(new, merge.leaves(owners.get(manager, {})).keys() | changed)
+    if owned != owners.get(manager, {}):
+        managed_fields.put(tx, uid, manager, owned)
+    _revoke_ownership(tx, uid, {name: fields for name, fields in owners.items() if name != manager}, tuple(changed))
 
 
-def _take_away(tx: Tx, uid: str, others: Mapping[str, Document], paths: tuple[merge.Path, ...]) -> None:
+def _revoke_ownership(tx: Tx, uid: str, others: Mapping[str, Document], paths: tuple[merge.Path, ...]) -> None:
     for name, fields in others.items():
-        left = merge.without_paths(fields, paths)
-        if left != fields:
-            managed_fields.put(tx, uid, name, left)
+        remaining = merge.without_paths(fields, paths)
+        if remaining != fields:
+            managed_fields.put(tx, uid, name, remaining)
 
 
 def migrate_client_side_apply(live: AnyResource, owners: Owners, manager: str) -> Owners:
-    """Give the fields of client-side apply to the server-side manager, when kubectl begins to apply on the server.
+    """Transfer client-side apply's fields to the server-side manager when kubectl switches to server-side apply.
 
-    These are the fields that the annotation names and that nobody has changed since.
+    Only fields that are in the last-applied annotation and have not changed since are transferred.
     """
     applied = _last_applied(live.annotations.get(LAST_APPLIED)) if manager == SERVER_SIDE else {}
     if not applied or CLIENT_SIDE not in owners:
         return owners
     current = merge.leaves(owned_fields(live))
-    mine = [
+    migrated = [
         path
         for path in merge.leaves(owners[CLIENT_SIDE])
         if path != ("annotations", LAST_APPLIED)
@@ -124,16 +124,16 @@ def migrate_client_side_apply(live: AnyResource, owners: Owners, manager: str) -
         and path in current
         and merge.same(applied[path], current[path])
     ]
-    held = merge.leaves(owners.get(manager, {})).keys() | set(mine)
+    owned = merge.leaves(owners.get(manager, {})).keys() | set(migrated)
     return {
         **owners,
-        CLIENT_SIDE: merge.without_paths(owners[CLIENT_SIDE], mine),
-        manager: merge.select_paths(owned_fields(live), held),
+        CLIENT_SIDE: merge.without_paths(owners[CLIENT_SIDE], migrated),
+        manager: merge.select_paths(owned_fields(live), owned),
     }
 
 
 def update_last_applied(live: AnyResource, manager: str, desired: Document, merged: Document) -> Document:
-    """Update the annotation of client-side apply in the merged fields, so that kubectl can go back to that."""
+    """Update the last-applied annotation in the merged fields, so that kubectl can return to client-side apply."""
     if manager != SERVER_SIDE or LAST_APPLIED not in live.annotations:
         return merged
     metadata: Document = {
@@ -149,13 +149,13 @@ def update_last_applied(live: AnyResource, manager: str, desired: Document, merg
 
 
 def _last_applied(text: str | None) -> dict[merge.Path, Any]:
-    """The fields in the annotation of client-side apply; empty if it cannot be read."""
+    """Return the fields in the last-applied annotation, or an empty dict if it cannot be parsed."""
     try:
-        found = json.loads(text or "{}")
+        manifest = json.loads(text or "{}")
     except (ValueError, RecursionError):
         return {}
-    metadata = found.get("metadata") if isinstance(found, dict) else None
+    metadata = manifest.get("metadata") if isinstance(manifest, dict) else None
     if not isinstance(metadata, dict):
         return {}
-    parts = {"spec": found.get("spec"), **{part: metadata.get(part) for part in ("labels", "annotations")}}
+    parts = {"spec": manifest.get("spec"), **{part: metadata.get(part) for part in ("labels", "annotations")}}
     return merge.leaves(merge.without_nulls({key: value for key, value in parts.items() if isinstance(value, dict)}))

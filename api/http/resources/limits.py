@@ -1,4 +1,4 @@
-"""Limits on the work of one request, which count jobs after expansion and are checked before validation."""
+"""Per-request size limits, measured after job expansion and checked before validation."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from rmctl.resources.names import Ref
 
 MAX_JOBS = 50_000
 MAX_PLANNED_JOBS = 20_000
-"""For requests that also preview the placement of each job."""
+"""Applies to requests that also preview each job's placement."""
 MAX_JOB_MIB = 256
 SMALL_DOCUMENTS = 32
 SMALL_JOBS = 64
 SMALL_JOB_BYTES = 256 * 1024
 SMALL_BODY_BYTES = 16 * 1024
-"""For a write of a single resource."""
+"""Applies to single-resource writes."""
 ALWAYS_REHEARSED = ("reservation", "template")
-"""A refused reservation must not wait for the writer, and a template affects any number of bundles."""
-SPLIT = "split the documents over several requests"
+"""A rejected reservation must not wait for the writer, and a template can affect any number of bundles."""
+SPLIT = "split the documents across several requests"
 
 
 class Size(NamedTuple):
-    """`job_bytes` is the size of all job entries, each counted once per job that it expands to."""
+    """`job_bytes` is the total size of the job entries, counting each entry once per job it expands to."""
 
     jobs: int
     job_bytes: int
 
 
 def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
-    """Raises a 413 problem if the specs expand to more than one request may write or, with `planned`, preview."""
+    """Raise a 413 problem if the expanded specs exceed the write limit or, with `planned`, the preview limit."""
     size = measure(specs)
     limit = MAX_PLANNED_JOBS if planned else MAX_JOBS
     if size.jobs > limit:
@@ -48,7 +48,7 @@ def check(specs: Mapping[Ref, Document], *, planned: bool) -> Size:
 
 
 def needs_rehearsal(specs: Mapping[Ref, Document], size: Size) -> bool:
-    """Whether to validate a write outside the writer first. Small writes are quicker without."""
+    """Return True if a write should first be validated outside the writer. Small writes are faster without this."""
     is_large = len(specs) > SMALL_DOCUMENTS or size.jobs > SMALL_JOBS or size.job_bytes > SMALL_JOB_BYTES
     return is_large or any(ref.kind in ALWAYS_REHEARSED for ref in specs)
 
@@ -59,7 +59,7 @@ def measure(specs: Mapping[Ref, Document]) -> Size:
 
 
 def _entries(bundles: Iterable[Document]) -> Iterator[tuple[int, Document]]:
-    """Each entry with its number of jobs. Invalid values count as one job, so that validation gets to report them."""
+    """Yield (job count, entry) pairs. An invalid count is treated as 1, so that validation can report it."""
     for spec in bundles:
         entries, replicas = spec.get("jobs"), 1 if spec.get("resiliencePolicy") is None else 2
         for entry in entries if isinstance(entries, list) else ():

@@ -1,4 +1,4 @@
-"""Lists of one kind, with selectors and pages."""
+"""Lists the resources of one kind, with selectors and pagination."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from rmctl.store import changes, listing, nodes
 from rmctl.store.db.transaction import Tx
 
 MIN_ROWS = 100
-"""The least rows to read at once, since a selector may match only a few of them."""
+"""The minimum number of rows to fetch per query, since a selector may match only a few of them."""
 NAME_FIELDS = ("metadata.name", "metadata.key")
 
 
 @dataclass(frozen=True)
 class Page:
-    """`items` are resources in wire form, as JSON texts.
+    """One page of a list. `items` are JSON-encoded resources in wire format.
 
-    Later pages have the `revision` of the first one, so that a watch from there misses no change.
+    Every page carries the first page's `revision`, so that a watch started from it misses no changes.
     """
 
     items: tuple[str, ...]
@@ -41,34 +41,34 @@ class Page:
 
 
 def page(tx: Tx, kind: Kind, project: str | None, query: Listing) -> Page:
-    """One page, ordered by the code points of project and name."""
+    """Return one page, ordered by project and name in code point order."""
     revision = query.revision if query.revision is not None else changes.head(tx)
     if not query.limit and query.after is None:
         return Page(_to_json(tx, kind, _select(candidates(tx, kind, project, query), query)), revision)
-    found, more = _rows_after(tx, kind, project, query)
-    if not more:
-        return Page(_to_json(tx, kind, found), revision)
-    last = (found[-1].project, found[-1].name)
+    rows, has_more = _rows_after(tx, kind, project, query)
+    if not has_more:
+        return Page(_to_json(tx, kind, rows), revision)
+    last = (rows[-1].project, rows[-1].name)
     remaining = 0 if _has_selectors(query) else listing.count_after(tx, kind.name, project, last)
-    return Page(_to_json(tx, kind, found), revision, continue_token(query, *last, revision), remaining)
+    return Page(_to_json(tx, kind, rows), revision, continue_token(query, *last, revision), remaining)
 
 
 def _rows_after(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tuple[list[Any], bool]:
-    """The rows after the last page, up to the limit, and whether there are more. Reads only as many as needed."""
+    """Return the next page's rows and whether more remain, reading only as many rows as needed."""
     limit = query.limit or MAX_LIMIT
     after = query.after
     if _uses_index(query):
         selected = _select(candidates(tx, kind, project, query), query)
-        found = [row for row in selected if after is None or (row.project, row.name) > after]
-        return found[:limit], len(found) > limit
-    found = []
-    while len(found) <= limit:
-        rows = listing.page(tx, kind.name, project, after, max(MIN_ROWS, limit + 1 - len(found)))
-        found += _select(rows, query)
+        matches = [row for row in selected if after is None or (row.project, row.name) > after]
+        return matches[:limit], len(matches) > limit
+    matches = []
+    while len(matches) <= limit:
+        rows = listing.page(tx, kind.name, project, after, max(MIN_ROWS, limit + 1 - len(matches)))
+        matches += _select(rows, query)
         if not rows:
             break
         after = (rows[-1].project, rows[-1].name)
-    return found[:limit], len(found) > limit
+    return matches[:limit], len(matches) > limit
 
 
 def _select(rows: Iterable[Any], query: Listing) -> list[Any]:
@@ -78,7 +78,7 @@ def _select(rows: Iterable[Any], query: Listing) -> list[Any]:
 
 
 def _uses_index(query: Listing) -> bool:
-    """Whether an index finds the candidates, which are few then."""
+    """Return True if an index can narrow the query to a few candidates."""
     return any(expression.exact for expression in (*query.labels.expressions, *query.fields.expressions))
 
 
@@ -87,11 +87,11 @@ def _has_selectors(query: Listing) -> bool:
 
 
 def candidates(tx: Tx, kind: Kind, project: str | None, query: Listing) -> tuple[Any, ...]:
-    """The rows that the selectors may match: those that an index finds by name or label, or all of the kind."""
-    named = next((e for e in query.fields.expressions if e.key in NAME_FIELDS and e.exact), None)
-    if named is not None and (project is not None or not kind.namespaced):
-        found = listing.find(tx, Ref(kind.name, wire_of(str(named.values[0])), project or ""))
-        return () if found is None else (found,)
+    """Return the rows that might match: the result of a name or label index lookup, or else all rows of the kind."""
+    by_name = next((e for e in query.fields.expressions if e.key in NAME_FIELDS and e.exact), None)
+    if by_name is not None and (project is not None or not kind.namespaced):
+        row = listing.find(tx, Ref(kind.name, wire_of(str(by_name.values[0])), project or ""))
+        return () if row is None else (row,)
     exact = next((e for e in query.labels.expressions if e.exact), None)
     if exact is None:
         return listing.list_rows(tx, kind.name, project)
@@ -105,7 +105,7 @@ def _to_json(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[str, ...]:
 
 
 def documents(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[Document, ...]:
-    """Rows in wire form; nodes have the last heartbeat and the version of their agent."""
+    """Convert rows to wire format, adding the last heartbeat and agent version to nodes."""
     facts = {reported.node: reported for reported in nodes.all_facts(tx)} if kind.name == "node" else {}
     return tuple(add_agent_facts(json.loads(listing.text_of(row)), facts.get(row.name)) for row in rows)
 
@@ -119,7 +119,7 @@ def is_selected(row: Any, labels: Selector, fields: Selector) -> bool:
 
 
 def is_document_selected(document: Document, labels: Selector, fields: Selector) -> bool:
-    """As `is_selected`, for a resource in wire form."""
+    """Like `is_selected`, for a resource in wire format."""
     metadata = document.get("metadata") or {}
     name = metadata.get("name", "")
     key, project = metadata.get("key", name), metadata.get("namespace", "")
@@ -138,7 +138,7 @@ def _node_of(status: Document | None) -> str:
 
 
 def check_revision(tx: Tx, revision: int | None, *, exact: bool) -> None:
-    """Raises a 410 problem if the snapshot is older than `revision` or, with `exact`, is of another revision."""
+    """Raise a 410 problem if the snapshot is older than `revision` or, with `exact`, is at a different revision."""
     if revision is None:
         return
     check_not_future(tx, revision)
@@ -147,11 +147,11 @@ def check_revision(tx: Tx, revision: int | None, *, exact: bool) -> None:
 
 
 def check_not_future(tx: Tx, revision: int) -> None:
-    """Raises a 410 problem for a revision that this database does not have yet.
+    """Raise a 410 problem if `revision` is ahead of the database.
 
-    The client read it before an older copy of the database was put in place. It has to list again: any other error
-    makes the informers of Kubernetes clients repeat the same request for ever.
+    This happens when the database was restored from an older copy after the client read the revision. The client must
+    relist, and any other status code makes Kubernetes informers retry the same request forever.
     """
     head = changes.head(tx)
     if revision > head:
-        raise expired(f"{revision} is newer than the newest one, {head}")
+        raise expired(f"{revision} is ahead of the latest version ({head})")

@@ -1,6 +1,6 @@
-"""`GET …/jobs/NAME/log`: the output of a job, also after it has exited.
+"""`GET …/jobs/NAME/log`: serves a job's output, including after it has exited.
 
-The last 64 KiB of the two newest instances are in the store. Everything else is read from the nodes, part by part.
+The store holds the last 64 KiB of the two most recent instances. Everything else is read from the nodes in chunks.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 
 POLL_SECONDS = 0.5
-"""Output changes no revision, so no commit signals it."""
+"""New output does not change any revision, so it must be polled for."""
 OVERLAP_BYTES = 1024
-"""The end of the output sent last, by which its place in the newer output is found."""
-MISSING = b"[rmctl: output is missing here: the job writes more than 64 KiB a second]\n"
+"""How much of the previously sent output is used to find the resume point in newer output."""
+MISSING = b"[rmctl: output skipped: the job is writing more than 64 KiB per second]\n"
 TEXT = "text/plain; charset=utf-8"
 STARTS = ("StartJob", "PrepareJob")
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """The output that a request asks for. `attempt` None is the newest one."""
+    """The options of a log request. An `attempt` of None selects the latest attempt."""
 
     attempt: int | Literal["previous", "all"] | None = None
     since: float = 0.0
@@ -47,33 +47,33 @@ class Wanted:
     last_bytes: int | None = None
     follow: bool = False
     until_end: bool = False
-    """Follow until the job has ended, and not until it is deleted."""
+    """Stop following when the job finishes, instead of when it is deleted."""
     gap_mark: str = ""
-    """The client's own word for a gap. The number of missing bytes, 0 if unknown, and a newline follow it."""
+    """A client-chosen gap marker. It is followed by the number of missing bytes (0 if unknown) and a newline."""
     timestamps: bool = False
-    """Only nodes know the times of lines: the stored end of the output has none."""
+    """Only nodes have per-line timestamps. The stored tail has none."""
 
 
 @dataclass(frozen=True)
 class Known:
-    """A job as the store knows it: the end of its output, and the nodes that have had it, the present one first."""
+    """A job's stored log tail and the nodes it has run on, current node first."""
 
     uid: str
     running: str | None
-    """Its instance that runs."""
+    """The ID of the running instance."""
     tail: LogTail | None
     nodes: tuple[str, ...]
 
 
 class Newest(NamedTuple):
-    """The newest instance of a job, and the nodes on which it has run, the latest first."""
+    """A job's latest instance and the nodes it has run on, most recent first."""
 
     instance: str | None
     nodes: tuple[str, ...]
 
 
 class LogRoutes:
-    """The output as plain text, exactly as the process wrote it."""
+    """Serves job output as plain text, exactly as the process wrote it."""
 
     def __init__(self, services: Services, threads: Threads, hub: Hub) -> None:
         self._threads = threads
@@ -88,128 +88,137 @@ class LogRoutes:
         ]
 
     async def log(self, request: Request) -> Response:
-        """Query parameters: see `read_query`."""
+        """Serve a job's log. See `read_query` for the query parameters."""
         key = job_key(request.path_params["name"])
         name = key.wire if key else request.path_params["name"]
         ref = Ref("job", name, request.path_params.get("project", DEFAULT_PROJECT))
-        wanted = read_query(request.query_params, self._now())
-        interval = keepalive.requested_interval(request) if wanted.follow else None
-        known = await self._threads.read(lambda tx: _find(tx, ref, wanted.attempt))
-        order = ReadOutput("", ref.project, ref.name, known.uid, since=wanted.since, timestamps=wanted.timestamps)
-        asked = known.nodes[:1] if wanted.attempt is None else known.nodes
-        sources, missing = await self._output.find(order, asked)
-        chosen = choose(sources, wanted.attempt, known.running)
-        if not chosen and isinstance(wanted.attempt, int) and not missing:
-            attempts = ", ".join(str(one.attempt) for one in sources) or "none"
-            raise Problem(404, "NotFound", f"{ref}: no output of attempt {wanted.attempt}; there is that of {attempts}")
-        if chosen or (wanted.follow and asked and not missing):
-            headers = {**_headers_of(chosen, wanted), **({"Rmctl-Log-Missing": ",".join(missing)} if missing else {})}
-            if wanted.attempt is None and wanted.since and has_earlier(sources, known.nodes, wanted.since):
+        options = read_query(request.query_params, self._now())
+        interval = keepalive.requested_interval(request) if options.follow else None
+        job_info = await self._threads.read(lambda tx: _find(tx, ref, options.attempt))
+        command = ReadOutput(
+            "", ref.project, ref.name, job_info.uid, since=options.since, timestamps=options.timestamps
+        )
+        queried_nodes = job_info.nodes[:1] if options.attempt is None else job_info.nodes
+        sources, missing = await self._output.find(command, queried_nodes)
+        selected = choose(sources, options.attempt, job_info.running)
+        if not selected and isinstance(options.attempt, int) and not missing:
+            attempts = ", ".join(str(source.attempt) for source in sources) or "none"
+            raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
+        if selected or (options.follow and queried_nodes and not missing):
+            headers = {
+                **_source_headers(selected, options),
+                **({"Rmctl-Log-Missing": ",".join(missing)} if missing else {}),
+            }
+            if options.attempt is None and options.since and has_earlier(sources, job_info.nodes, options.since):
                 headers["Rmctl-Log-Earlier"] = "true"
-            return keepalive.stream(self._stream(order, known, chosen, wanted), interval, TEXT, headers)
-        headers = _headers(known.tail) | ({"Rmctl-Log-Stored": ",".join(missing)} if missing else {})
-        stored = known.tail.text if known.tail else b""
-        text = _end_of(stored, wanted)
+            return keepalive.stream(self._stream(command, job_info, selected, options), interval, TEXT, headers)
+        headers = _tail_headers(job_info.tail) | ({"Rmctl-Log-Stored": ",".join(missing)} if missing else {})
+        stored = job_info.tail.text if job_info.tail else b""
+        text = _apply_tail_limit(stored, options)
         if len(text) < len(stored):
             headers["Rmctl-Log-Truncated"] = "true"
-        if wanted.since and known.tail is not None:  # the stored output has one time: that of its last line
-            if known.tail.at < wanted.since:
+        if options.since and job_info.tail is not None:  # only the stored tail's last line has a timestamp
+            if job_info.tail.at < options.since:
                 text = b""
             elif text:
                 headers["Rmctl-Log-Untimed"] = "true"
-        if wanted.follow:
-            return keepalive.stream(self._follow_stored(known, text, wanted), interval, TEXT, headers)
+        if options.follow:
+            return keepalive.stream(self._follow_stored(job_info, text, options), interval, TEXT, headers)
         return Response(text, media_type=TEXT, headers=headers)
 
     async def _stream(
-        self, order: ReadOutput, known: Known, sources: list[Source], wanted: Wanted
+        self, command: ReadOutput, job_info: Known, sources: list[Source], options: Wanted
     ) -> AsyncGenerator[bytes, None]:
-        order = replace(order, last_lines=wanted.last_lines, last_bytes=wanted.last_bytes)
-        reading = None
+        command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
+        reader = None
         for source in sources:
             if len(sources) > 1:
                 yield _title(source)
-            reading = Reading(self._output, source, order, wanted.gap_mark)
+            reader = Reading(self._output, source, command, options.gap_mark)
             try:
-                async for data in reading.to_end():
+                async for data in reader.to_end():
                     yield data
             except Unanswered:
-                if wanted.follow and source is sources[-1]:
-                    break  # it goes on there as soon as the node answers
-                yield f"[rmctl: {source.node} does not answer, and has more output]\n".encode()
-        if wanted.follow:
-            order = replace(order, since=0.0, last_lines=None, last_bytes=None)
-            async for data in self._follow(order, known, reading, wanted):
+                if options.follow and source is sources[-1]:
+                    break  # resumes from here once the node responds
+                yield f"[rmctl: {source.node} is not responding; its output is incomplete]\n".encode()
+        if options.follow:
+            command = replace(command, since=0.0, last_lines=None, last_bytes=None)
+            async for data in self._follow(command, job_info, reader, options):
                 yield data
 
     async def _follow(
-        self, order: ReadOutput, known: Known, reading: Reading | None, wanted: Wanted
+        self, command: ReadOutput, job_info: Known, reader: Reading | None, options: Wanted
     ) -> AsyncGenerator[bytes, None]:
-        """The output from now on, of this instance and of those after it. Ends when the job is deleted.
+        """Stream new output from the current instance and its successors, until the job is deleted.
 
-        While the node is away it waits, and then goes on where it was.
+        If the node becomes unreachable, wait for it and resume from the same position.
         """
         with self._hub.stream() as changed:
             while not self._hub.closed:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
-                ended = wanted.until_end and await self._hub.read(self._threads, lambda tx: _has_ended(tx, known.uid))
+                ended = options.until_end and await self._hub.read(
+                    self._threads, lambda tx: _has_ended(tx, job_info.uid)
+                )
                 written = False
                 with suppress(Unanswered):
-                    if reading is not None:
-                        async for data in reading.to_end():
+                    if reader is not None:
+                        async for data in reader.to_end():
                             written = True
                             yield data
                 if written:
                     continue
-                now = await self._hub.read(self._threads, lambda tx: _find_newest(tx, known.uid))
-                if now is None:
+                latest = await self._hub.read(self._threads, lambda tx: _find_newest(tx, job_info.uid))
+                if latest is None:
                     return
                 sources: list[Source] = []
-                if reading is None or now.instance != reading.source.instance:
-                    sources, _ = await self._output.find(order, now.nodes[:1])
-                if sources and (reading is None or sources[-1].began > reading.source.began):
-                    reading = Reading(self._output, sources[-1], order, wanted.gap_mark)
+                if reader is None or latest.instance != reader.source.instance:
+                    sources, _ = await self._output.find(command, latest.nodes[:1])
+                if sources and (reader is None or sources[-1].began > reader.source.began):
+                    reader = Reading(self._output, sources[-1], command, options.gap_mark)
                 elif ended:
                     return
 
-    async def _follow_stored(self, known: Known, text: bytes, wanted: Wanted) -> AsyncGenerator[bytes, None]:
-        """As `_follow`, for nodes whose agents do not return output: by the last 64 KiB that the store has."""
-        last = known.tail
-        missing = gap(0, wanted.gap_mark, line_open=False) if wanted.gap_mark else MISSING
+    async def _follow_stored(self, job_info: Known, text: bytes, options: Wanted) -> AsyncGenerator[bytes, None]:
+        """Like `_follow`, but poll the stored 64 KiB tail. Used for nodes whose agents cannot return output."""
+        last = job_info.tail
+        gap_notice = gap(0, options.gap_mark, line_open=False) if options.gap_mark else MISSING
         yield text
         with self._hub.stream() as changed:
             while not self._hub.closed:
                 changed.clear()
                 await changed_within(changed, POLL_SECONDS)
-                ended = wanted.until_end and await self._hub.read(self._threads, lambda tx: _has_ended(tx, known.uid))
-                exists, now = await self._hub.read(self._threads, lambda tx: _current(tx, known.uid))
-                if now is not None and (last is None or now.text != last.text or now.instance != last.instance):
-                    same = last is not None and now.instance == last.instance
+                ended = options.until_end and await self._hub.read(
+                    self._threads, lambda tx: _has_ended(tx, job_info.uid)
+                )
+                exists, tail = await self._hub.read(self._threads, lambda tx: _current(tx, job_info.uid))
+                if tail is not None and (last is None or tail.text != last.text or tail.instance != last.instance):
+                    same = last is not None and tail.instance == last.instance
                     before = last.text if same and last else b""
-                    if now.truncated and not before:
-                        yield missing
-                    yield new_output(before, now.text, missing)
-                    last = now
+                    if tail.truncated and not before:
+                        yield gap_notice
+                    yield new_output(before, tail.text, gap_notice)
+                    last = tail
                 if not exists or ended:
                     return
 
 
 def read_query(query: Mapping[str, str], now: float) -> Wanted:
-    """`attempt`, `previous` or `all`; `sinceSeconds` or `sinceTime`; `tailLines` or `tailBytes`; `follow`, `untilEnd`;
-    `gapMark`; `timestamps`.
+    """Parse the query parameters of a log request. Raises a 400 problem.
 
-    Raises a 400 problem.
+    The parameters are: one of `attempt`, `previous` or `all`; `sinceSeconds` or `sinceTime`; `tailLines` or
+    `tailBytes`; `follow`; `untilEnd`; `gapMark`; and `timestamps`.
     """
     number, previous, everything = (
         queries.number(query, "attempt"),
         queries.flag(query, "previous"),
         queries.flag(query, "all"),
     )
-    chosen = {"attempt": number is not None, "previous": previous, "all": everything}
-    given = [name for name, asked in chosen.items() if asked]
-    if len(given) > 1:
-        raise bad_request(f"{given[0]} and {given[1]} cannot be combined")
+    selectors = {"attempt": number is not None, "previous": previous, "all": everything}
+    specified = [name for name, is_set in selectors.items() if is_set]
+    if len(specified) > 1:
+        raise bad_request(f"{specified[0]} and {specified[1]} cannot be combined")
     ago, at = queries.number(query, "sinceSeconds"), query.get("sinceTime", "")
     try:
         since = instant(at) if at else 0.0 if ago is None else now - ago
@@ -234,72 +243,76 @@ def read_query(query: Mapping[str, str], now: float) -> Wanted:
 
 
 def choose(sources: list[Source], attempt: int | str | None, running: str | None) -> list[Source]:
-    """The instances whose output was asked for, oldest first. `previous` is the one before the `running` one."""
+    """Return the requested instances, oldest first. `previous` selects the latest instance that is not `running`."""
     match attempt:
         case "all":
             return sources
         case "previous":
-            return [one for one in sources if one.instance != running][-1:]
+            return [source for source in sources if source.instance != running][-1:]
         case None:
             return sources[-1:]
         case _:
-            return [one for one in sources if one.attempt == attempt][-1:]
+            return [source for source in sources if source.attempt == attempt][-1:]
 
 
 def has_earlier(sources: list[Source], nodes: tuple[str, ...], since: float) -> bool:
-    """Whether an attempt before the newest one may have output of this time. Only the newest node was asked."""
-    return len(nodes) > 1 or any(one.changed >= since for one in sources[:-1])
+    """Return True if an earlier attempt may have output after `since`, given that only the latest node was queried."""
+    return len(nodes) > 1 or any(source.changed >= since for source in sources[:-1])
 
 
 def _title(source: Source) -> bytes:
     return f"[rmctl: attempt {source.attempt} on {source.node}, from {rfc3339(float(int(source.began)))}]\n".encode()
 
 
-def _headers_of(chosen: list[Source], wanted: Wanted) -> dict[str, str]:
-    """`Truncated` says that the answer has only the end of the output, and `Bytes` how much there is."""
-    if len(chosen) != 1:
+def _source_headers(selected: list[Source], options: Wanted) -> dict[str, str]:
+    """Return the response headers. `Truncated` marks a response with only the tail, and `Bytes` is the full size."""
+    if len(selected) != 1:
         return {}
-    one = chosen[0]
-    headers = {"Rmctl-Log-Instance": one.instance, "Rmctl-Log-Attempt": str(one.attempt)}
-    if wanted.last_bytes is not None and one.bytes > wanted.last_bytes:
-        headers |= {"Rmctl-Log-Truncated": "true", "Rmctl-Log-Bytes": str(one.bytes)}
+    source = selected[0]
+    headers = {"Rmctl-Log-Instance": source.instance, "Rmctl-Log-Attempt": str(source.attempt)}
+    if options.last_bytes is not None and source.bytes > options.last_bytes:
+        headers |= {"Rmctl-Log-Truncated": "true", "Rmctl-Log-Bytes": str(source.bytes)}
     return headers
 
 
-def _end_of(text: bytes, wanted: Wanted) -> bytes:
-    """The part of the stored output that was asked for, as far as it is known."""
-    if wanted.last_lines is not None:
+def _apply_tail_limit(text: bytes, options: Wanted) -> bytes:
+    """Trim the stored output to the requested number of lines or bytes."""
+    if options.last_lines is not None:
         lines = text.splitlines(keepends=True)
-        return b"".join(lines[max(0, len(lines) - wanted.last_lines) :])
-    return text if wanted.last_bytes is None else text[max(0, len(text) - wanted.last_bytes) :]
+        return b"".join(lines[max(0, len(lines) - options.last_lines) :])
+    return text if options.last_bytes is None else text[max(0, len(text) - options.last_bytes) :]
 
 
-def _headers(tail: LogTail | None) -> dict[str, str]:
+def _tail_headers(tail: LogTail | None) -> dict[str, str]:
     if tail is None:
         return {}
     headers = {"Rmctl-Log-Instance": tail.instance, "Rmctl-Log-Attempt": str(tail.attempt)}
     return {**headers, **({"Rmctl-Log-Truncated": "true"} if tail.truncated else {})}
 
 
-def new_output(before: bytes, now: bytes, missing: bytes = MISSING) -> bytes:
-    """The output in `now` that was not yet in `before`: both are the last bytes of one growing text.
+def new_output(before: bytes, current: bytes, gap_notice: bytes = MISSING) -> bytes:
+    """Return the part of `current` that follows `before`. Both are tails of the same growing log.
 
-    If they have nothing in common, `missing` stands between them, and the line after it is whole.
+    If they do not overlap, emit `gap_notice` and resume at the next complete line.
     """
-    if now.startswith(before):
-        return now[len(before) :]
+    if current.startswith(before):
+        return current[len(before) :]
     overlap = before[-OVERLAP_BYTES:]
-    at = now.rfind(overlap)
-    if at >= 0:
-        return now[at + len(overlap) :]
-    _, newline, whole = now.partition(b"\n")
-    return (b"" if before.endswith(b"\n") else b"\n") + missing + (whole if newline else now)
+    offset = current.rfind(overlap)
+    if offset >= 0:
+        return current[offset + len(overlap) :]
+    _, newline, complete_lines = current.partition(b"\n")
+    return (b"" if before.endswith(b"\n") else b"\n") + gap_notice + (complete_lines if newline else current)
 
 
 def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> Known:
     job = resources.get(tx, ref)
-    alive = [one for one in nodes.list_instances(tx, uid=job.uid) if one.alive and one.state != "prepared"]
-    running = max(alive, key=lambda one: one.started_at or 0.0).id if alive else None
+    alive = [
+        instance
+        for instance in nodes.list_instances(tx, uid=job.uid)
+        if instance.alive and instance.state != "prepared"
+    ]
+    running = max(alive, key=lambda instance: instance.started_at or 0.0).id if alive else None
     tails = nodes.list_log_tails(tx, job.uid)
     if isinstance(attempt, int):
         tails = tuple(tail for tail in tails if tail.attempt == attempt)
@@ -308,22 +321,24 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> Known:
 
 
 def _has_ended(tx: Tx, uid: str) -> bool:
-    """Whether the job runs no more, and will not run again by itself."""
+    """Return True if the job has finished and will not restart automatically."""
     job = resources.by_uid(tx, uid)
     return job is None or job.status.phase in ("completed", "dropped")
 
 
 def _find_newest(tx: Tx, uid: str) -> Newest | None:
-    """None if the job was deleted."""
+    """Return the job's latest instance, or None if the job was deleted."""
     return None if resources.by_uid(tx, uid) is None else _newest(tx, uid)
 
 
 def _newest(tx: Tx, uid: str) -> Newest:
-    instances = [one for one in nodes.list_instances(tx, uid=uid) if one.state != "prepared"]
-    latest = sorted(instances, key=lambda one: (one.alive, one.started_at or 0.0), reverse=True)
-    older = [one.target for one in reversed(effects.list_of(tx, uid)) if one.kind in STARTS and one.attempts]
-    places = tuple(dict.fromkeys([*(one.node for one in latest), *older]))
-    return Newest(latest[0].id if latest else None, places)
+    instances = [instance for instance in nodes.list_instances(tx, uid=uid) if instance.state != "prepared"]
+    latest = sorted(instances, key=lambda instance: (instance.alive, instance.started_at or 0.0), reverse=True)
+    older = [
+        effect.target for effect in reversed(effects.list_of(tx, uid)) if effect.kind in STARTS and effect.attempts
+    ]
+    node_names = tuple(dict.fromkeys([*(instance.node for instance in latest), *older]))
+    return Newest(latest[0].id if latest else None, node_names)
 
 
 def _current(tx: Tx, uid: str) -> tuple[bool, LogTail | None]:
@@ -331,6 +346,6 @@ def _current(tx: Tx, uid: str) -> tuple[bool, LogTail | None]:
 
 
 def select_tail(tails: tuple[LogTail, ...], *, previous: bool) -> LogTail | None:
-    """The tail of the newest instance, or of the one before it; `tails` come newest first."""
+    """Return the tail of the latest instance, or of the previous one. `tails` must be ordered newest first."""
     index = 1 if previous else 0
     return tails[index] if index < len(tails) else None

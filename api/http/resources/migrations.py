@@ -1,4 +1,4 @@
-"""Migrations that people create: checked against their job, and connected to it."""
+"""Validates user-created migrations and links them to their job."""
 
 from __future__ import annotations
 
@@ -28,26 +28,28 @@ NO_FIELDS = SystemFields({}, ())
 
 
 def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
-    """Raises a problem if the job does not exist or cannot be moved now, or if the target cannot be its node."""
+    """Return a new migration's system fields. Raises Problem if the job is missing or cannot move to the target."""
     spec = MigrationSpec.model_validate(document)
     key = job_key(spec.job)
     job = None if key is None else resources.by_name(tx, Job, key.wire, ref.project)
     if job is None:
-        raise invalid([FieldError("spec.job", f'no job "{spec.job}" in project {ref.project}', "rmctl get jobs")], ref)
+        raise invalid(
+            [FieldError("spec.job", f'job "{spec.job}" not found in project {ref.project}', "rmctl get jobs")], ref
+        )
     if job.spec.node_service:
-        raise conflict(job.ref, f"stays on {job.spec.node}: {job.belongs_to} has one copy on each node")
+        raise conflict(job.ref, f"cannot be moved from {job.spec.node}: {job.belongs_to} runs one job per node")
     errors = _target_errors(tx, job, spec.target_node_id)
     if errors:
         raise invalid(errors, ref)
     if not job.spec.active:
-        raise conflict(job.ref, "is stopped, and a stopped job is not moved", hint=f"rmctl start {spec.job}")
+        raise conflict(job.ref, "cannot be moved while it is stopped", hint=f"rmctl start {spec.job}")
     if not spec.force and (running := running_job_problem(job, "move")):
         raise running
-    found = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
-    other = next((one for one in found if not one.status.over), None)
+    migrations = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
+    other = next((migration for migration in migrations if not migration.status.over), None)
     if other is not None:
         hint = f"rmctl get {other.ref} -w, or rmctl migration abort {other.name} --reason TEXT"
-        raise conflict(job.ref, f"is already moved by {other.ref}", hint=hint)
+        raise conflict(job.ref, f"is already being moved by {other.ref}", hint=hint)
     return SystemFields({JOB_UID_LABEL: job.uid}, (MIGRATION_FINALIZER,))
 
 
@@ -56,10 +58,10 @@ def _target_errors(tx: Tx, job: Job, target: str | None) -> list[FieldError]:
         return []
     node = resources.by_name(tx, Node, target)
     if node is None:
-        return [FieldError("spec.targetNodeId", f'no node "{target}"', "rmctl get nodes")]
+        return [FieldError("spec.targetNodeId", f'node "{target}" not found', "rmctl get nodes")]
     if node.spec.pool != job.spec.pool:
-        problem = f"{target} is in pool {node.spec.pool}, and the job runs in pool {job.spec.pool}"
+        problem = f"{target} is in pool {node.spec.pool}, but the job is in pool {job.spec.pool}"
         return [FieldError("spec.targetNodeId", problem)]
     if target == job.status.node:
-        return [FieldError("spec.targetNodeId", f"the job runs on {target} already")]
+        return [FieldError("spec.targetNodeId", f"the job is already on {target}")]
     return []

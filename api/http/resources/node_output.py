@@ -1,4 +1,4 @@
-"""Reads the output of a job from the nodes that have it, in parts that are never stored here."""
+"""Streams a job's output from its nodes in chunks, without storing it on the server."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
 
 AT_ONCE = 16
-"""So many requests wait for their nodes at the same time."""
 ANSWER_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
 class Source:
-    """The output of one instance on one node. Times in unix seconds."""
+    """The output of one instance on one node. Times are in Unix seconds."""
 
     node: str
     instance: str
@@ -30,71 +29,71 @@ class Source:
 
 
 class Unanswered(Exception):
-    """A node did not return the output."""
+    """A node failed to return the requested output."""
 
 
 def gap(count: int, mark: str, *, line_open: bool) -> bytes:
-    """Stands for `count` bytes that are missing, 0 for an unknown number: after `mark`, or without one in words."""
+    """Return a marker for `count` missing bytes (0 if unknown): `mark` and the count, or else a readable notice."""
     if mark:
         return f"{mark} {count}\n".encode()
-    line = b"[rmctl: %d bytes of output are missing here: the node does not keep them any more]\n" % count
+    line = b"[rmctl: %d bytes of output skipped: no longer retained on the node]\n" % count
     return b"\n" + line if line_open else line
 
 
 class NodeOutput:
-    """Asks agents for output. An agent of version 0.1 has none to give."""
+    """Requests job output from agents. Version 0.1 agents do not support this."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._waiting = ThreadPoolExecutor(AT_ONCE, "http-output")
+        self._executor = ThreadPoolExecutor(AT_ONCE, "http-output")
 
     async def find(self, job: ReadOutput, nodes: Sequence[str]) -> tuple[list[Source], list[str]]:
-        """The instances that have output on these nodes, oldest first, and the nodes that did not answer."""
-        answers = await asyncio.gather(*(self.ask(node, job) for node in nodes), return_exceptions=True)
-        found, missing = [], []
-        for node, answer in zip(nodes, answers, strict=True):
-            if isinstance(answer, Unanswered):
+        """Return the instances with output on these nodes, oldest first, and the nodes that did not respond."""
+        responses = await asyncio.gather(*(self.ask(node, job) for node in nodes), return_exceptions=True)
+        sources, missing = [], []
+        for node, response in zip(nodes, responses, strict=True):
+            if isinstance(response, Unanswered):
                 missing.append(node)
-            elif isinstance(answer, BaseException):
-                raise answer
+            elif isinstance(response, BaseException):
+                raise response
             else:
-                found += [Source(node, *one) for one in answer["instances"]]
-        return sorted(found, key=lambda one: one.began), missing
+                sources += [Source(node, *fields) for fields in response["instances"]]
+        return sorted(sources, key=lambda source: source.began), missing
 
-    async def ask(self, node: str, order: ReadOutput) -> Document:
-        """One answer to ReadOutput. Raises Unanswered."""
+    async def ask(self, node: str, command: ReadOutput) -> Document:
+        """Send one ReadOutput command and return the result. Raises OutputUnavailable."""
         run = self._services.execute
         if run is None:
             raise Unanswered(node)
-        order = replace(order, effect=f"output:{self._services.token()}")
-        answer = await asyncio.get_running_loop().run_in_executor(self._waiting, run, node, order, ANSWER_SECONDS)
-        if not isinstance(answer, Applied) or "atEnd" not in answer.detail:
+        command = replace(command, effect=f"output:{self._services.token()}")
+        response = await asyncio.get_running_loop().run_in_executor(self._executor, run, node, command, ANSWER_SECONDS)
+        if not isinstance(response, Applied) or "atEnd" not in response.detail:
             raise Unanswered(node)
-        return dict(answer.detail)
+        return dict(response.detail)
 
 
 class Reading:
-    """The output of one instance, read part by part, also what is written later.
+    """Reads one instance's output in chunks, including output that is written later.
 
-    Where some was removed before it was read, there is a line that says so, or the `gap_mark` of the client.
+    Output that was discarded before it could be read is replaced by a notice, or by the client's `gap_mark`.
     """
 
-    def __init__(self, output: NodeOutput, source: Source, order: ReadOutput, gap_mark: str = "") -> None:
+    def __init__(self, output: NodeOutput, source: Source, command: ReadOutput, gap_mark: str = "") -> None:
         self.source = source
         self._output = output
         self._gap_mark = gap_mark
         self._line_open = False
-        self._order = replace(order, instance=source.instance)
+        self._order = replace(command, instance=source.instance)
 
     async def to_end(self) -> AsyncGenerator[bytes, None]:
-        """The parts up to the present end. The next call goes on from there. Raises Unanswered."""
+        """Yield chunks up to the current end of the output. The next call resumes there. Raises OutputUnavailable."""
         while True:
-            answer = await self._output.ask(self.source.node, self._order)
-            self._order = replace(self._order, position=answer["position"])
-            if answer["removed"]:
-                yield gap(answer["removed"], self._gap_mark, line_open=self._line_open)
-            if answer["data"]:
-                self._line_open = not answer["data"].endswith(b"\n")
-                yield answer["data"]
-            if answer["atEnd"]:
+            response = await self._output.ask(self.source.node, self._order)
+            self._order = replace(self._order, position=response["position"])
+            if response["removed"]:
+                yield gap(response["removed"], self._gap_mark, line_open=self._line_open)
+            if response["data"]:
+                self._line_open = not response["data"].endswith(b"\n")
+                yield response["data"]
+            if response["atEnd"]:
                 return

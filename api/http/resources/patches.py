@@ -1,4 +1,4 @@
-"""Merge patches, strategic merge patches and JSON patches of a resource in wire form."""
+"""Applies merge patches, strategic merge patches and JSON patches to wire-format resources."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Change = Callable[[Document], Document]
 
 
 def read_patch(media: str, body: Any, kind: Kind) -> Patch:
-    """Read the body of a patch that is not an apply patch. Raises a 400 problem."""
+    """Parse the body of any patch other than an apply patch. Raises a 400 problem."""
     change = read_change(media, body, merge_keys(kind))
 
     def patch(_tx: Tx, live: AnyResource) -> tuple[Submission, Document]:
@@ -52,9 +52,9 @@ def read_patch(media: str, body: Any, kind: Kind) -> Patch:
 
 
 def read_change(media: str, body: Any, keys: MergeKeys = MappingProxyType({})) -> Change:
-    """The change that a patch makes to a document. A strategic merge patch merges lists by `keys`.
+    """Return a function that applies the patch to a document. Raises a 400 problem.
 
-    Raises a 400 problem.
+    A strategic merge patch merges lists by `keys`.
     """
     if media == JSON:
         return _json_patch(body)
@@ -64,14 +64,14 @@ def read_change(media: str, body: Any, keys: MergeKeys = MappingProxyType({})) -
 
 
 def _with_removed_fields(before: Document, after: Document, submission: Submission) -> Submission:
-    """Count fields of the server that the patch removes as sent, so that the client is warned."""
+    """Treat server-managed fields that the patch removes as sent, so that the client gets a warning."""
     removed: Document = {key: None for key in ("finalizers", "ownerReferences") if key in before and not after.get(key)}
     return Submission(**{**submission.__dict__, "sent": {**submission.sent, **removed}})
 
 
 @functools.cache
 def merge_keys(kind: Kind) -> MergeKeys:
-    """The lists of a kind that strategic merge patches merge by a key, which the OpenAPI documents name too."""
+    """Return the strategic merge keys for a kind's lists. They are also published in the OpenAPI documents."""
     return {
         (part, name): field[MERGE_KEY]
         for part, model in (("spec", kind.spec), ("status", kind.status))
@@ -97,7 +97,7 @@ def _json_patch(body: Any) -> Change:
     try:
         operations = [jsonpatch.JsonPatch([operation]) for operation in body]
     except (jsonpatch.JsonPatchException, jsonpointer.JsonPointerException, TypeError, ValueError) as error:
-        raise bad_request(f"not a JSON patch: {envelope.printable(str(error))}") from None
+        raise bad_request(f"invalid JSON patch: {envelope.printable(str(error))}") from None
 
     def change(document: Document) -> Document:
         result: Any = document

@@ -1,4 +1,4 @@
-"""`POST /apis/rmctl/v1/plan`: the changes that `apply` would make, and the nodes that the jobs would get."""
+"""`POST /apis/rmctl/v1/plan`: previews the changes and job placements that `apply` would make."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ CATALOG_TIMEOUT_SECONDS = 20.0
 
 
 class CatalogPreviews:
-    """Looks up the catalogs of pools that are planned but not applied, so that a plan can name types and prices.
+    """Fetches catalogs for pools that have not been applied yet, so that a plan can show instance types and prices.
 
-    One lookup runs at a time, outside of any transaction.
+    Lookups run one at a time, outside any transaction.
     """
 
     def __init__(self, services: Services) -> None:
@@ -38,12 +38,12 @@ class CatalogPreviews:
         self._thread = ThreadPoolExecutor(1, "http-catalog")
 
     def are_open_to(self, caller: Caller) -> bool:
-        """A lookup uses the server's cloud credentials, so the caller must be someone who could apply the pool."""
+        """Return True if the caller could apply a pool. Lookups require this, as they use the server's credentials."""
         may_apply = roles.allows(caller, roles.need(f"{ROOT}/batch", "POST")) and not caller.is_limited
         return self._preview is not None and may_apply
 
     async def look_up(self, pools: Sequence[Pool]) -> dict[str, Catalogs]:
-        """By pool name. Pools whose provider does not respond in time are left out."""
+        """Return the catalogs by pool name, omitting pools whose provider does not respond in time."""
         assert self._preview is not None
         previews: dict[str, Catalogs] = {}
         try:
@@ -56,7 +56,7 @@ class CatalogPreviews:
 
 
 class PlanRoutes(RouteGroup):
-    """The route of `rmctl plan`."""
+    """The route behind `rmctl plan`."""
 
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
@@ -66,10 +66,10 @@ class PlanRoutes(RouteGroup):
         return [Route(f"{ROOT}/plan", self.plan, methods=["POST"])]
 
     async def plan(self, request: Request) -> Response:
-        """Apply the batch to a draft, outside the writer, and ask the placer about its jobs.
+        """Apply the batch to a draft, outside the writer, and run the placer on its jobs.
 
-        First the jobs that end or restart release their capacity. Then the documents are placed in their order, and
-        each claims its capacity before the next one.
+        Jobs that would stop or restart release their capacity first. The documents are then placed in order, each
+        allocating its capacity before the next is placed.
         """
         options, submissions, _ = await batch.read_request(request, planned=True)
         caller, traced = messages.caller(request), queries.flag(request.query_params, "trace")
@@ -79,8 +79,8 @@ class PlanRoutes(RouteGroup):
             written = (result.resource for result in results if has_new_spec(tx, result.resource.ref))
             return [pool for pool in written if isinstance(pool, Pool) and pool.spec.elastic_tier is not None]
 
-        looks_up = self._catalogs.are_open_to(caller) and any(item.ref.kind == "pool" for item in submissions)
-        pools = await self._threads.write(changed_pools, dry_run=True) if looks_up else []
+        needs_catalogs = self._catalogs.are_open_to(caller) and any(item.ref.kind == "pool" for item in submissions)
+        pools = await self._threads.write(changed_pools, dry_run=True) if needs_catalogs else []
         catalogs = await self._catalogs.look_up(pools) if pools else {}
 
         def apply_and_preview(tx: Tx) -> Response:
@@ -88,26 +88,26 @@ class PlanRoutes(RouteGroup):
             for name, previewed in catalogs.items():
                 use_in_draft(tx, name, previewed)
             results = batch.apply(tx, submissions, options, self._services.criteria)
-            texts = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
+            warnings = [batch.about(result.resource.ref, text) for result in results for text in result.warnings]
             plan = plan_document(results, foresee(tx, self._services, fleet, results, caller, traced=traced))
             placements = (placement for item in plan["items"] for placement in item.get("placements", ()))
-            texts += [f"{job['job']} {text}" for job in placements for text in job.get("warnings", ())]
+            warnings += [f"{job['job']} {text}" for job in placements for text in job.get("warnings", ())]
             if summaries := catalog_summaries(pools, catalogs):
                 plan["catalogs"] = summaries
-                texts += catalog_warnings(summaries)
-            return messages.json_response(plan, warnings=(*pause_warnings(tx), *texts))
+                warnings += catalog_warnings(summaries)
+            return messages.json_response(plan, warnings=(*pause_warnings(tx), *warnings))
 
         return await self._threads.write(apply_and_preview, dry_run=True)
 
 
-def plan_document(results: Sequence[writes.Written], seen: Foresight) -> Document:
-    """The outcome of each write with the places of its jobs, the machines that would be bought, and the admission."""
-    items = [{**batch.result_document(written), **item} for written, item in zip(results, seen.items, strict=True)]
-    return {"kind": "Plan", "apiVersion": "rmctl/v1", "items": items, **seen.bought, "admission": seen.admission}
+def plan_document(results: Sequence[writes.Written], preview: Foresight) -> Document:
+    """Build the plan: each write's outcome and placements, the instances to launch, and the admission result."""
+    items = [{**batch.result_document(written), **item} for written, item in zip(results, preview.items, strict=True)]
+    return {"kind": "Plan", "apiVersion": "rmctl/v1", "items": items, **preview.bought, "admission": preview.admission}
 
 
 def catalog_summaries(pools: Sequence[Pool], previews: Mapping[str, Catalogs]) -> list[Document]:
-    """The `catalog` that each tier would have in its status."""
+    """Return the `catalog` status that each tier would have."""
     return [
         {"pool": pool.name, "tier": tier.name, **status.model_dump(mode="json", by_alias=True, exclude_none=True)}
         for pool in pools

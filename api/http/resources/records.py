@@ -1,4 +1,4 @@
-"""The routes of events, effects and the work queue."""
+"""Routes for events, effects and the work queue."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ MAX_EVENTS = 10_000
 
 @dataclass(frozen=True)
 class Scope:
-    """Selects the records of one resource, of a project together with the cluster-wide kinds, or all.
+    """Selects the records of one resource, of one project plus the cluster-scoped kinds, or of everything.
 
-    In any case it selects only records that the caller may see.
+    Records that the caller cannot see are always excluded.
     """
 
     caller: Caller
@@ -48,7 +48,7 @@ class Scope:
 
 
 class RecordRoutes:
-    """Read-only routes of the records that controllers, workers and agents write."""
+    """Read-only routes for the records written by controllers, workers and agents."""
 
     def __init__(self, threads: Threads, hub: Hub) -> None:
         self._threads = threads
@@ -62,7 +62,7 @@ class RecordRoutes:
         ]
 
     async def events(self, request: Request) -> Response:
-        """Newest first. With `watch`, oldest first and then new ones as they are recorded."""
+        """List events, newest first. With `watch`, list them oldest first and then stream new ones."""
         query = request.query_params
         ref = _read_ref(query.get("for", ""), query.get("project", ""))
         limit = queries.number(query, "limit")
@@ -74,9 +74,9 @@ class RecordRoutes:
         after, caller = queries.revision(query), messages.caller(request)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
-            found = events.list_for(tx, ref, uid=uid, project=project, limit=limit, within=caller.projects)
-            keys = resources.keys_of(tx, (event.ref for event in found))
-            return [event_document(event, keys.get(event.ref)) for event in found], changes.head(tx)
+            records = events.list_for(tx, ref, uid=uid, project=project, limit=limit, within=caller.projects)
+            keys = resources.keys_of(tx, (event.ref for event in records))
+            return [event_document(event, keys.get(event.ref)) for event in records], changes.head(tx)
 
         if queries.flag(query, "watch"):
             first, head = ([], after) if after else await self._threads.read(read)
@@ -89,30 +89,30 @@ class RecordRoutes:
         return messages.json_response(_list("EventList", items, head))
 
     async def effects(self, request: Request) -> Response:
-        """Newest first; with `uid`, those of one resource, oldest first."""
+        """List effects, newest first. With `uid`, list one resource's effects, oldest first."""
         uid = request.query_params.get("uid")
         scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
             stored = effects.list_of(tx, uid) if uid else effects.list_all(tx)
-            found = [effect for effect in stored if scope.includes(effect.owner)]
-            keys = resources.keys_of(tx, (effect.owner for effect in found))
-            return [effect_document(effect, keys.get(effect.owner)) for effect in found], changes.head(tx)
+            visible = [effect for effect in stored if scope.includes(effect.owner)]
+            keys = resources.keys_of(tx, (effect.owner for effect in visible))
+            return [effect_document(effect, keys.get(effect.owner)) for effect in visible], changes.head(tx)
 
         items, head = await self._threads.read(read)
         return messages.json_response(_list("EffectList", items, head))
 
     async def queue(self, request: Request) -> Response:
-        """Ordered by due time."""
+        """List the work queue, ordered by due time."""
         scope = Scope(messages.caller(request), project=request.query_params.get("project") or None)
 
         def read(tx: Tx) -> tuple[list[Document], int]:
             rows = {Ref(row.kind, row.name, row.project): row._mapping for row in queue.list_all(tx)}
             keys = resources.keys_of(tx, rows)
-            shown = [
+            items = [
                 add_key(_queue_document(row, tx.now), keys.get(ref)) for ref, row in rows.items() if scope.includes(ref)
             ]
-            return shown, changes.head(tx)
+            return items, changes.head(tx)
 
         items, head = await self._threads.read(read)
         return messages.json_response(_list("QueueList", items, head))
@@ -126,16 +126,16 @@ class RecordRoutes:
         *,
         shape: Callable[[Document], Document | None] = lambda document: document,
     ) -> AsyncIterator[bytes]:
-        """The lines of `first`, then of the events after `position`, except those for which `shape` returns None."""
+        """Stream `first`, then the events after `position`, skipping any for which `shape` returns None."""
         loop = asyncio.get_running_loop()
         deadline = None if seconds is None else loop.time() + seconds
 
         def read(tx: Tx) -> tuple[tuple[changes.Change, ...], dict[Ref, str], int]:
             check_log(tx, position)
             project = scope.ref.project if scope.ref else None
-            found = changes.since(tx, position, kind="event", project=project, limit=BATCH)
-            keys = resources.keys_of(tx, map(_subject, found))
-            return found, keys, found[-1].revision if len(found) == BATCH else changes.head(tx)
+            batch = changes.since(tx, position, kind="event", project=project, limit=BATCH)
+            keys = resources.keys_of(tx, map(_subject, batch))
+            return batch, keys, batch[-1].revision if len(batch) == BATCH else changes.head(tx)
 
         with self._hub.stream() as changed:
             for document in first:
@@ -143,11 +143,11 @@ class RecordRoutes:
             while not self._hub.closed and (deadline is None or loop.time() < deadline):
                 changed.clear()
                 try:
-                    found, keys, position = await self._threads.read(read)
+                    batch, keys, position = await self._threads.read(read)
                 except Problem as problem:
                     yield json_line("ERROR", problem.status())
                     return
-                for change in found:
+                for change in batch:
                     subject = _subject(change)
                     if scope.includes(subject) and scope.uid in (None, change.uid):
                         event = {
@@ -159,18 +159,18 @@ class RecordRoutes:
                         shaped = shape(add_key(event, keys.get(subject)))
                         if shaped is not None:
                             yield json_line(change.type, shaped)
-                if not found:
+                if not batch:
                     wait = POLL_SECONDS if deadline is None else min(POLL_SECONDS, max(0.0, deadline - loop.time()))
                     await changed_within(changed, wait)
 
 
 def _subject(change: changes.Change) -> Ref:
-    """The resource that an event is about."""
+    """Return the resource that an event refers to."""
     return Ref(change.document["kind"], change.document["name"], change.ref.project)
 
 
 def add_key(document: Document, key: str | None) -> Document:
-    """Add the key of a custom resource, by which people know it."""
+    """Add a custom resource's key, which is its user-facing name."""
     if key is None:
         return document
     subject = {"for": f"{document['kind']}/{key}"} if "for" in document else {}
@@ -198,7 +198,7 @@ def event_document(event: EventRecord, key: str | None = None) -> Document:
 
 
 def effect_document(effect: EffectRecord, key: str | None = None) -> Document:
-    """An effect without its request, which follows from the spec of the owner."""
+    """Serialize an effect, omitting its request, which is derived from the owner's spec."""
     times = {
         "createdAt": effect.created_at,
         "startedAt": effect.started_at,
@@ -226,7 +226,7 @@ def effect_document(effect: EffectRecord, key: str | None = None) -> Document:
 
 
 def get_run(tx: Tx, run_id: str, caller: Caller) -> RunRecord:
-    """Raises a 404 problem, also for a run in a project that the caller may not see."""
+    """Return a workflow run. Raises a 404 problem if it does not exist or the caller cannot see its project."""
     run = workflow_runs.by_id(tx, run_id)
     if run is None or not caller.sees(run.owner.project):
         raise Problem(404, "NotFound", f'run "{printable(run_id)}": not found')
@@ -255,11 +255,11 @@ def _queue_document(row: object, now: float) -> Document:
 
 
 def _read_ref(text: str, project: str) -> Ref | None:
-    """Read `KIND/NAME`; a job by either of its names. Raises a 400 problem."""
+    """Parse `KIND/NAME`, accepting a job's display name or wire name. Raises a 400 problem."""
     if not text:
         return None
-    word, slash, name = text.partition("/")
-    kind = kind_named(word)
+    kind_name, slash, name = text.partition("/")
+    kind = kind_named(kind_name)
     if kind is None or not slash or not name:
         raise bad_request(f'for: expected KIND/NAME, got "{printable(text)}"')
     key = job_key(name) if kind.name == "job" else None

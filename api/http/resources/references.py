@@ -1,4 +1,4 @@
-"""The other resources that a write refers to, and the jobs that it restarts, ends or deletes."""
+"""Resolves the resources that a write references, and finds the jobs that it restarts, stops or deletes."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 EXPERIMENTS = "experiments"
-"""The names of the experiments that the settings enable, in the table `meta`. A server writes them when it starts."""
+"""The `meta` table key that lists the enabled experiments. The server writes it at startup."""
 RUNNING_PHASES = ("starting", "running")
 
 
 class References:
-    """Finds the resources that a spec refers to, in the documents of the same batch and in the store.
+    """Resolves a spec's references, first against the current batch and then against the store.
 
-    `criteria` are the ids that rankings may use.
+    `criteria` are the IDs that rankings may use.
     """
 
     def __init__(self, tx: Tx, batch: Mapping[Ref, Document] | None = None, *, criteria: Collection[str] = ()) -> None:
@@ -65,8 +65,8 @@ class References:
         return self._criteria
 
     def stored(self, ref: Ref) -> Spec | None:
-        found = resources.find(self._tx, ref)
-        return None if found is None else found.spec
+        resource = resources.find(self._tx, ref)
+        return None if resource is None else resource.spec
 
     def experiment(self, name: str) -> bool:
         return name in (meta.find(self._tx, EXPERIMENTS) or ())
@@ -78,13 +78,13 @@ class References:
     def _spec(self, ref: Ref) -> Document | None:
         if ref in self._batch:
             return self._batch[ref]
-        found = resources.find(self._tx, ref)
-        document: Document | None = None if found is None or found.deleting else found.document
+        resource = resources.find(self._tx, ref)
+        document: Document | None = None if resource is None or resource.deleting else resource.document
         return document
 
 
 class AffectedJob(NamedTuple):
-    """`job` is the name that people use, such as `ch-1/primary/web`. `volumes` are deleted with it."""
+    """`job` is the display name, such as `ch-1/primary/web`. `volumes` are deleted along with the job."""
 
     job: str
     node: str
@@ -96,22 +96,22 @@ class AffectedJob(NamedTuple):
 
 
 class Interrupted(NamedTuple):
-    """The running jobs that a write restarts, those that it ends, and the other jobs that it deletes."""
+    """The running jobs that a write restarts or stops, and the other jobs that it deletes."""
 
     restarts: tuple[AffectedJob, ...] = ()
     ends: tuple[AffectedJob, ...] = ()
     deletes: tuple[AffectedJob, ...] = ()
 
     def warnings(self) -> tuple[str, ...]:
-        """For the responses that have no other place to name the jobs."""
-        losing = [job for job in (*self.ends, *self.deletes) if job.volumes]
-        named = (
+        """Format the affected jobs as warnings, for responses that have no field for them."""
+        with_volumes = [job for job in (*self.ends, *self.deletes) if job.volumes]
+        groups = (
             ("restarts", abridged([job.job for job in self.restarts], MAX_NAMED)),
             ("ends", abridged([job.job for job in self.ends], MAX_NAMED)),
             ("deletes", abridged([job.job for job in self.deletes], MAX_NAMED)),
-            ("deletes volumes", _listed_volumes(losing)),
+            ("deletes volumes", _listed_volumes(with_volumes)),
         )
-        return tuple(f"{what}: {jobs}" for what, jobs in named if jobs)
+        return tuple(f"{action}: {jobs}" for action, jobs in groups if jobs)
 
 
 UNINTERRUPTED = Interrupted()
@@ -119,12 +119,12 @@ MAX_NAMED = 5
 
 
 def _listed_volumes(jobs: Iterable[AffectedJob]) -> str:
-    """`data of ch-1/primary/db`"""
+    """Format volumes as a list of entries such as `data of ch-1/primary/db`."""
     return abridged([f"{name} of {job.job}" for job in jobs for name in job.volumes], MAX_NAMED)
 
 
 def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrupted:
-    """The running jobs that a changed bundle or template interrupts."""
+    """Return the running jobs that a change to a bundle or template interrupts."""
     match written.ref.kind:
         case "bundle":
             return _interrupted_by_bundle(tx, written, lookups)
@@ -136,18 +136,18 @@ def interrupted_jobs(tx: Tx, written: AnyResource, lookups: Lookups) -> Interrup
                 if bundle is not None and written.name in template_names(bundle.spec)
             ]
             return Interrupted(
-                tuple(job for found in bundles for job in found.restarts),
-                tuple(job for found in bundles for job in found.ends),
-                tuple(job for found in bundles for job in found.deletes),
+                tuple(job for interrupted in bundles for job in interrupted.restarts),
+                tuple(job for interrupted in bundles for job in interrupted.ends),
+                tuple(job for interrupted in bundles for job in interrupted.deletes),
             )
         case "node-service":
-            return Interrupted(ends=tuple(_left_nodes(tx, written)))
+            return Interrupted(ends=tuple(_jobs_on_deselected_nodes(tx, written)))
         case _:
             return UNINTERRUPTED
 
 
-def _left_nodes(tx: Tx, service: AnyResource) -> Iterator[AffectedJob]:
-    """The jobs of a node service on nodes that it does not select any more."""
+def _jobs_on_deselected_nodes(tx: Tx, service: AnyResource) -> Iterator[AffectedJob]:
+    """Yield a node service's jobs on nodes that it no longer selects."""
     for job in _jobs(tx, service.uid):
         node = resources.by_name(tx, Node, job.spec.node or "")
         pool = resources.by_name(tx, Pool, job.spec.pool)
@@ -156,7 +156,7 @@ def _left_nodes(tx: Tx, service: AnyResource) -> Iterator[AffectedJob]:
 
 
 def stopped_jobs(tx: Tx, written: AnyResource) -> tuple[str, ...]:
-    """The jobs of a bundle, or the job itself, that stay down after `rmctl stop`, by the names that people use."""
+    """Return the display names of the jobs (a bundle's, or the job itself) that were stopped with `rmctl stop`."""
     jobs = resources.children(tx, written.uid) if written.ref.kind == "bundle" else (written,)
     return tuple(people(job.name) for job in jobs if isinstance(job, Job) and job.document.get("active") is False)
 
@@ -173,46 +173,46 @@ def _interrupted_by_bundle(tx: Tx, bundle: AnyResource, lookups: Lookups) -> Int
     }
     running = {key: job for key, job in jobs.items() if job.status.phase in RUNNING_PHASES}
     runs = {key: job.status.run_fingerprint for key, job in running.items()}
-    found = interruptions({key: job.spec for key, job in running.items()}, new_jobs, runs)
-    stay = {made.key for made in new_jobs}
-    present, wanted = [job.spec for job in jobs.values()], [made.spec for made in new_jobs]
-    others = [key for key in running if key not in (*found.restarts, *found.ends)]
-    users = [key for key in others if restarts_for_peers(jobs[key].spec, present, wanted)]
+    interrupted = interruptions({key: job.spec for key, job in running.items()}, new_jobs, runs)
+    retained = {new_job.key for new_job in new_jobs}
+    current, desired = [job.spec for job in jobs.values()], [new_job.spec for new_job in new_jobs]
+    others = [key for key in running if key not in (*interrupted.restarts, *interrupted.ends)]
+    dependents = [key for key in others if restarts_for_peers(jobs[key].spec, current, desired)]
 
     def affected(keys: Iterable[JobKey]) -> tuple[AffectedJob, ...]:
         return tuple(
-            AffectedJob(key.people, jobs[key].status.node or "", () if key in stay else _volumes(jobs[key]))
+            AffectedJob(key.people, jobs[key].status.node or "", () if key in retained else _volumes(jobs[key]))
             for key in keys
         )
 
-    deleted = [key for key in jobs if key not in stay and key not in running]
-    return Interrupted(affected((*found.restarts, *users)), affected(found.ends), affected(deleted))
+    deleted = [key for key in jobs if key not in retained and key not in running]
+    return Interrupted(affected((*interrupted.restarts, *dependents)), affected(interrupted.ends), affected(deleted))
 
 
 def warn_of_lost_volumes(tx: Tx, deleted: AnyResource) -> tuple[str, ...]:
-    """A warning if the jobs of a deleted resource have data, which is deleted with them."""
+    """Return a warning if deleting the resource also deletes its jobs' volumes."""
     volumes = _listed_volumes(AffectedJob(people(job.name), "", _volumes(job)) for job in _jobs(tx, deleted.uid))
     if not volumes:
         return ()
     stop = f"; to keep them, use `rmctl stop {deleted.name} --now` instead" if deleted.ref.kind == "bundle" else ""
-    return (f"{shown(*deleted.ref[:2])}: its volumes are deleted with it: {volumes}{stop}",)
+    return (f"{shown(*deleted.ref[:2])}: its volumes will also be deleted: {volumes}{stop}",)
 
 
 def warn_of_empty_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:
-    """A warning if jobs of a restored bundle had data before its deletion. Those that are still stopping lose it."""
+    """Return a warning if a restored bundle's jobs had volumes. Jobs that are still stopping lose their data too."""
     if restored.ref.kind != "bundle":
         return ()
-    staying = {job.name for job in _jobs(tx, restored.uid) if not job.deleting}
-    made = [one for one in expected(restored.ref, restored.spec, lookups) if one.key.wire not in staying]
-    volumes = _listed_volumes(AffectedJob(one.key.people, "", _named_volumes(one.spec)) for one in made)
-    return (f"begins with empty volumes: {volumes}",) if volumes else ()
+    retained = {job.name for job in _jobs(tx, restored.uid) if not job.deleting}
+    recreated = [job for job in expected(restored.ref, restored.spec, lookups) if job.key.wire not in retained]
+    volumes = _listed_volumes(AffectedJob(job.key.people, "", _named_volumes(job.spec)) for job in recreated)
+    return (f"will start with empty volumes: {volumes}",) if volumes else ()
 
 
 def warn_of_unshared_volumes(spec: Spec, before: Spec | None) -> list[str]:
-    """A warning when jobs begin to use one name for their volumes: in a compose file they would share the data."""
+    """Warn when several jobs start using the same volume name. Unlike in a Compose file, they do not share data."""
     known = _volume_users(before)
     return [
-        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share files, mount a folder of the node"
+        f"jobs {', '.join(jobs)} each get their own volume named {name}; to share files, mount a host directory"
         for name, jobs in _volume_users(spec).items()
         if len(jobs) > 1 and not set(jobs) <= set(known.get(name, ()))
     ]
@@ -231,10 +231,10 @@ def _jobs(tx: Tx, owner: str) -> Iterator[Job]:
 
 
 def _volumes(job: Job) -> tuple[str, ...]:
-    """The volumes of a job that has run, by name."""
+    """Return the names of a job's volumes, or nothing if the job has never run."""
     status = job.status
-    begun = status.ever_ran or status.data_node is not None or status.phase in RUNNING_PHASES
-    return _named_volumes(job.spec) if begun else ()
+    has_run = status.ever_ran or status.data_node is not None or status.phase in RUNNING_PHASES
+    return _named_volumes(job.spec) if has_run else ()
 
 
 def _named_volumes(spec: Work) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Rules for changes by users: preconditions, immutable fields, system labels, jobs, deletions and unknown fields."""
+"""Rules for user writes: preconditions, immutable fields, system labels, jobs, deletions and unknown fields."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ IMMUTABLE: Mapping[str, tuple[str, ...]] = {
     "migration": ("job", "strategy", "targetNodeId", "overrideReservation", "force"),
 }
 VERBS = "rmctl-verbs"
-"""The field manager of the commands start, stop, restart and cordon."""
+"""The field manager for the start, stop, restart and cordon commands."""
 WRITABLE_OF_A_JOB = frozenset({("spec", "active"), ("spec", "restartedAt"), ("annotations", PAUSED), ("annotations",)})
 MAX_USERS = 3
-"""The most users that the error of a refused deletion names; the others are counted."""
+"""The maximum number of dependents named in a deletion error. The rest are only counted."""
 UNCONDITIONAL = "to write it anyway, remove metadata.uid and metadata.resourceVersion from the document"
 STEP = re.compile(r"\.?([^.\[\]]+)|\[(\d+)\]")
 
 
 def check_preconditions(live: AnyResource | None, submission: Submission) -> None:
-    """Raises a conflict if the client refers to an earlier resource of this name, or to an older version."""
+    """Raise a conflict if the submission's uid or resource version does not match the live resource."""
     ref = submission.ref
     if submission.uid and live is None:
-        raise conflict(ref, f"does not exist any more (have uid {submission.uid})", hint=UNCONDITIONAL)
+        raise conflict(ref, f"no longer exists (have uid {submission.uid})", hint=UNCONDITIONAL)
     if submission.uid and live is not None and submission.uid != live.uid:
-        message = f"has been deleted and created again (have uid {submission.uid}, now {live.uid})"
+        message = f"has been deleted and recreated (have uid {submission.uid}, now {live.uid})"
         raise conflict(ref, message, hint=UNCONDITIONAL)
     version = submission.resource_version
     if version is not None and (live is None or version != live.resource_version):
@@ -55,7 +55,7 @@ def check_preconditions(live: AnyResource | None, submission: Submission) -> Non
 
 
 def ignored_fields(live: AnyResource | None, submission: Submission) -> list[str]:
-    """A warning for each field that only the server sets, if the client sent another value."""
+    """Return a warning for each server-managed field that the client tried to change."""
     if not submission.sent:
         return []
     current: Document = to_wire(live) if live is not None else {"metadata": {}}
@@ -63,7 +63,7 @@ def ignored_fields(live: AnyResource | None, submission: Submission) -> list[str
     for key, value in submission.sent.items():
         if value != (current.get("status") if key == "status" else current["metadata"].get(key)):
             path = "status" if key == "status" else f"metadata.{key}"
-            warnings.append(f"{path} is set by the server; the value that was sent is ignored")
+            warnings.append(f"{path} is set by the server; the submitted value was ignored")
     return warnings
 
 
@@ -76,7 +76,7 @@ def immutable_errors(live: AnyResource, spec: Mapping[str, Any]) -> list[FieldEr
 
 
 def system_label_errors(live: AnyResource | None, labels: Mapping[str, str]) -> list[FieldError]:
-    """Errors for new or changed labels under rmctl/; a client may send back the current ones."""
+    """Return errors for new or changed `rmctl/` labels. A client may send the current values back unchanged."""
     current = live.labels if live is not None else {}
     return [
         _system_label_error(key)
@@ -90,18 +90,18 @@ def removed_system_label_errors(live: AnyResource, labels: Mapping[str, str]) ->
 
 
 def _system_label_error(key: str) -> FieldError:
-    return FieldError(f"metadata.labels.{key}", "labels that start with rmctl/ are the system's")
+    return FieldError(f"metadata.labels.{key}", "the rmctl/ label prefix is reserved")
 
 
 def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, after: Document) -> Problem | None:
-    """The reason to refuse a write to a job. Users may start, stop, restart and pause it; the rest is its bundle's."""
+    """Return why a write to a job is rejected. Users can only start, stop, restart and pause a job."""
     key = job_key(ref.name)
     owner = live.belongs_to if isinstance(live, Job) else f"bundle/{key.bundle}" if key else "its bundle"
     if live is None:
-        return forbidden(ref, f"jobs are created by {owner} only", hint="rmctl apply -f BUNDLE.yaml")
-    other = sorted(merge.changed(before, after) - WRITABLE_OF_A_JOB)
-    if other:
-        path = manifest_path(other[0])
+        return forbidden(ref, f"jobs can only be created by {owner}", hint="rmctl apply -f BUNDLE.yaml")
+    forbidden_paths = sorted(merge.changed(before, after) - WRITABLE_OF_A_JOB)
+    if forbidden_paths:
+        path = manifest_path(forbidden_paths[0])
         return forbidden(
             ref,
             f"belongs to {owner}: only spec.active and spec.restartedAt can be changed, not {path}",
@@ -112,31 +112,31 @@ def job_write_problem(live: AnyResource | None, ref: Ref, before: Document, afte
 
 
 def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem | None:
-    """The refusal of a restart or a move that would cut a run-to-completion job short."""
+    """Return a conflict if a restart or move would interrupt a run-to-completion job."""
     if not is_running_to_completion(job):
         return None
     name = people(job.name)
-    message = f"is running to completion, and a {verb} would interrupt it; wait for it, or `rmctl stop {name} --now`"
+    message = f"is running to completion, and a {verb} would interrupt it; wait, or run `rmctl stop {name} --now`"
     hint = f"rmctl logs {name} -f" if verb == "restart" else f"rmctl migrate {name} --force --reason TEXT evicts it"
     return conflict(job.ref, message, hint=hint)
 
 
 def check_deletion(tx: Tx, live: AnyResource, *, now: bool = False) -> None:
-    """Raises a problem for a job, which belongs to its bundle, and for a resource that others use.
+    """Raise Problem if the resource is a job (which its bundle owns) or is still in use.
 
-    The jobs on a machine of a cloud are moved before it is terminated, unless its node is to be removed `now`.
+    Jobs do not block the deletion of a cloud node, because they are moved before it is terminated, unless `now` is set.
     """
     if isinstance(live, Job):
         name, owner = people(live.name), live.belongs_to
         raise forbidden(live.ref, f"belongs to {owner}", hint=f"rmctl stop {name}, or rmctl delete {owner}")
     users = _users(tx, live)
-    ordered = live.ref.kind == "node" and live.spec.provider != "agent"
-    if ordered and not now:
+    is_cloud_node = live.ref.kind == "node" and live.spec.provider != "agent"
+    if is_cloud_node and not now:
         users = [user for user in users if not user.startswith("job/")]
     if users:
         hint = ""
         if live.ref.kind == "node" and any(user.startswith("job/") for user in users):
-            hint = f"rmctl delete {live.ref}" if ordered and now else f"rmctl drain {live.name}"
+            hint = f"rmctl delete {live.ref}" if is_cloud_node and now else f"rmctl drain {live.name}"
         raise conflict(live.ref, f"is in use by {abridged(users, MAX_USERS)}", hint=hint)
 
 
@@ -166,9 +166,9 @@ def _users_of_pool(tx: Tx, pool: str) -> list[str]:
 def check_spec(
     kind: str, spec: Document, validation: Validation, *, new: bool = True
 ) -> tuple[Document, list[FieldError], list[str]]:
-    """(spec to store, errors, warnings). Unknown fields are errors, or dropped if `validation` is not Strict.
+    """Return (spec to store, errors, warnings). Unknown fields are errors under Strict, and are dropped otherwise.
 
-    Stored resources may have fields that are called as in the model, such as `job_name`; new ones may not.
+    Stored resources may use the model's Python field names, such as `job_name`. New resources may not.
     """
     try:
         parse(BY_NAME[kind].spec, spec, by_name=not new)
@@ -182,8 +182,8 @@ def check_spec(
     spec = deepcopy(spec)
     for error in unknown:
         _remove(spec, _steps(error.path.removeprefix("spec")))
-    pruned, left, _ = check_spec(kind, spec, "Strict", new=new)
-    return pruned, left, [error.message for error in unknown] if validation == "Warn" else []
+    pruned, remaining_errors, _ = check_spec(kind, spec, "Strict", new=new)
+    return pruned, remaining_errors, [error.message for error in unknown] if validation == "Warn" else []
 
 
 def _steps(path: str) -> list[str | int]:

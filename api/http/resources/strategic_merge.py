@@ -1,6 +1,6 @@
-"""Strategic merge patches: merge patches in which the items of some lists are merged by a key.
+"""Strategic merge patches, which merge the items of certain lists by key.
 
-A list without a known key is replaced as a whole, as Kubernetes does with atomic lists.
+A list with no known key is replaced entirely, like an atomic list in Kubernetes.
 
 Source: https://github.com/kubernetes/community/blob/master/contributors/devel/sig-api-machinery/strategic-merge-patch.md
 """
@@ -14,7 +14,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.merge import Path
 
 MergeKeys = Mapping[Path, str]
-"""For the path of a list, the field by which its items are told apart."""
+"""Maps a list's path to the field that identifies its items."""
 DIRECTIVE = "$patch"
 ORDER = "$setElementOrder/"
 DELETED_VALUES = "$deleteFromPrimitiveList/"
@@ -22,13 +22,13 @@ RETAINED = "$retainKeys"
 
 
 class BadPatch(ValueError):
-    """A strategic merge patch that has no defined result. The message begins with the path of the mistake."""
+    """An invalid strategic merge patch. The message starts with the path of the offending field."""
 
 
 def apply_strategic_patch(target: object, patch: object, keys: MergeKeys, path: Path = ()) -> Any:
-    """The target after the patch. Raises BadPatch."""
+    """Return the patched target. Raises BadPatch."""
     if isinstance(patch, list):
-        _refuse_directives(patch, path)
+        _reject_directives(patch, path)
     if not isinstance(patch, dict):
         return patch
     directive = patch.get(DIRECTIVE, "merge")
@@ -51,10 +51,10 @@ def apply_strategic_patch(target: object, patch: object, keys: MergeKeys, path: 
 
 
 def _changed_fields(patch: Document, path: Path) -> Iterator[tuple[str, Any]]:
-    """The fields of a patch without its directives. A list of which only the order is given gets an empty change."""
+    """Yield a patch's fields, excluding directives. A list that is only reordered is yielded as an empty patch."""
     for name, value in patch.items():
         if name.startswith(DELETED_VALUES):
-            raise BadPatch(f"{_field(path)}{name}: not supported, since no list of plain values is merged")
+            raise BadPatch(f"{_field(path)}{name}: not supported, because lists of primitives are never merged")
         if name.startswith(ORDER):
             if name.removeprefix(ORDER) not in patch:
                 yield name.removeprefix(ORDER), []
@@ -63,16 +63,18 @@ def _changed_fields(patch: Document, path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def _merge_items(current: object, patch: list[Any], key: str, keys: MergeKeys, path: Path) -> list[Any]:
-    """The items of `current` in their order, each with its change, then the new ones."""
+    """Return the patched items of `current` in their original order, followed by any new items."""
     replaces = {DIRECTIVE: "replace"} in patch
     merged = {item[key]: item for item in current} if isinstance(current, list) and not replaces else {}
     for index, item in enumerate(patch):
         if item == {DIRECTIVE: "replace"}:
             continue
-        where = (*path[:-1], f"{path[-1]}[{index}]")
+        item_path = (*path[:-1], f"{path[-1]}[{index}]")
         name = item.get(key) if isinstance(item, dict) else None
         if not isinstance(name, str):
-            raise BadPatch(f"{_field(where)}{key}: required in a strategic merge patch, which merges this list by it")
+            raise BadPatch(
+                f"{_field(item_path)}{key}: required in a strategic merge patch, as it is the list's merge key"
+            )
         if item.get(DIRECTIVE) == "delete":
             merged.pop(name, None)
         else:
@@ -81,7 +83,7 @@ def _merge_items(current: object, patch: list[Any], key: str, keys: MergeKeys, p
 
 
 def _reorder(items: list[Any], order: object, key: str) -> list[Any]:
-    """Put the items that `order` names into its order. All others keep their places."""
+    """Sort the items listed in `order` into that order. Other items keep their positions."""
     names = [item.get(key) for item in order if isinstance(item, dict)] if isinstance(order, list) else []
     named = sorted((item for item in items if item[key] in names), key=lambda item: names.index(item[key]))
     following = iter(named)
@@ -97,10 +99,12 @@ def _retain(merged: Document, patch: Document, path: Path) -> Document:
     return {name: value for name, value in merged.items() if name in names}
 
 
-def _refuse_directives(items: list[Any], path: Path) -> None:
+def _reject_directives(items: list[Any], path: Path) -> None:
     for index, item in enumerate(items):
         if isinstance(item, dict) and DIRECTIVE in item:
-            raise BadPatch(f"{'.'.join(path)}[{index}].{DIRECTIVE}: this list has no key, so it is replaced as a whole")
+            raise BadPatch(
+                f"{'.'.join(path)}[{index}].{DIRECTIVE}: this list has no merge key and can only be replaced"
+            )
 
 
 def _field(path: Path) -> str:

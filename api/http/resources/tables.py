@@ -1,4 +1,4 @@
-"""The `Table` form that kubectl and `rmctl get` ask for: rows worded by the server."""
+"""Server-side `Table` rendering for kubectl and `rmctl get`."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from rmctl.resources.names import people
 Include = Literal["Metadata", "Object", "None"]
 MAX_CELL = 2000
 COLUMNS = (
-    ("Name", "The name of the resource, as other commands take it.", "name"),
-    ("Ready", "The Ready condition; Unknown while it is about an older generation.", ""),
-    ("Reason", "Why the resource is ready or not.", ""),
+    ("Name", "The resource's name, as accepted by other commands.", "name"),
+    ("Ready", "The Ready condition; Unknown if it refers to an older generation.", ""),
+    ("Reason", "Why the resource is or is not ready.", ""),
     ("Age", "Time since the resource was created.", ""),
-    ("Where", "The node, pool or zone of the resource.", ""),
-    ("Detail", "The state of the resource in a few words.", ""),
+    ("Where", "The resource's node, pool or zone.", ""),
+    ("Detail", "A short summary of the resource's state.", ""),
 )
 
 
 def accepts_table(accept: str) -> bool:
-    """Whether an Accept header asks for a Table before plain JSON."""
+    """Return True if an Accept header prefers a Table to plain JSON."""
     for part in accept.split(","):
         text = part.replace(" ", "")
         if text.startswith("application/json"):
@@ -42,7 +42,7 @@ def table(
     metadata: Document | None = None,
     tiers: Tiers = NO_TIERS,
 ) -> Document:
-    """`now` in unix seconds."""
+    """Render resources as a Table. `now` is in Unix seconds."""
     return {
         "kind": "Table",
         "apiVersion": "meta.k8s.io/v1",
@@ -58,9 +58,9 @@ def table(
 def of_one(
     document: Document, *, now: float, include: Include = "Metadata", tiers: Tiers = NO_TIERS, facts: bool = False
 ) -> Document:
-    """The object of a get or of a watch event, whose row also has a `sentence`; a bookmark has no row.
+    """Render a single resource as a Table whose row includes a `sentence`. A watch bookmark has no rows.
 
-    `facts` adds those of `describe`, for callers that may read the resource but not its report.
+    `facts` adds the details that `describe` shows, for callers that can read the resource but not its report.
     """
     metadata: Document = {"resourceVersion": document["metadata"].get("resourceVersion", "")}
     if "name" not in document["metadata"]:
@@ -83,7 +83,7 @@ def _row(document: Document, presenter: Presenter[Any], include: Include, tiers:
 
 
 def of_rows(columns: Sequence[str], rows: Sequence[Document], metadata: Document) -> Document:
-    """A table whose columns are text and have no description."""
+    """Build a Table with string columns and no column descriptions."""
     return {
         "kind": "Table",
         "apiVersion": "meta.k8s.io/v1",
@@ -107,7 +107,7 @@ def cell(text: str) -> str:
 
 
 def object_of(document: Document, include: Include) -> Document | None:
-    """The object that accompanies a row: whole, only its metadata, or None."""
+    """Return the object to embed in a row: the full object, only its metadata, or None."""
     match include:
         case "None":
             return None

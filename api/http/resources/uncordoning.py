@@ -1,4 +1,4 @@
-"""Opens a node again in one transaction: its cordon, its drain, its interruption, and the moves that have not begun."""
+"""Uncordons a node, cancelling its drain, its interruption and any pending migrations in the same transaction."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 UNCORDONED_ANNOTATION = "rmctl/uncordoned"
-"""When the node was last opened. Written each time, so that a pass that is about to terminate its machine conflicts."""
+"""The time of the last uncordon. Always written, to conflict with a reconcile about to terminate the instance."""
 
 
 class Outcome(NamedTuple):
-    """The future of a job. `aborts` is the migration to abort."""
+    """What the uncordon means for one job. `aborts` is the migration to abort, if any."""
 
     job: Ref
     message: str
@@ -38,26 +38,29 @@ class Outcome(NamedTuple):
 
 
 def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: bool) -> Document:
-    """Raises a conflict if the machine is being terminated. A node that is open already is left as it is."""
+    """Uncordon a node, unless it is already schedulable. Raises a conflict if its instance is being terminated."""
     node = resources.get(tx, Ref("node", name))
     assert isinstance(node, Node)
     if node.status.terminate is not None:
         at = rfc3339(float(int(node.status.terminate.issued_at)))
-        requested = f"the termination of its instance was requested at {at}"
-        raise conflict(node.ref, f"{requested}, and cannot be cancelled: `rmctl why {node.ref}` shows its progress")
+        requested = f"instance termination was requested at {at}"
+        raise conflict(node.ref, f"{requested} and cannot be cancelled; run `rmctl why {node.ref}` for progress")
     drain = resources.by_name(tx, Drain, name)
-    closed = any(row.reason in (DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
-    if not closed and (drain is None or not drain.runs):
+    is_cordoned = any(row.reason in (DRAINING, "cordoned") for row in ledger.block_rows(tx, name))
+    if not is_cordoned and (drain is None or not drain.runs):
         return {"node": name, "outcome": "unchanged", "jobs": []}
     outcomes = () if drain is None else tuple(_outcomes(tx, drain, abort_moves=abort_moves))
-    for one in outcomes:
-        if one.aborts is not None:
+    for outcome in outcomes:
+        if outcome.aborts is not None:
             abort = {"reason": f"{by} uncordoned {name}"}
-            resources.replace(tx, one.aborts, document={**one.aborts.document, "abort": abort})
+            resources.replace(tx, outcome.aborts, document={**outcome.aborts.document, "abort": abort})
     _write_node(tx, node, options)
     drains.reopen(tx, name, f"{by} uncordoned the node")
     audit.record(tx, node.ref, node.uid, "uncordoned the node", by=by)
-    jobs = [{"job": people(one.job.name), "project": one.job.project, "message": one.message} for one in outcomes]
+    jobs = [
+        {"job": people(outcome.job.name), "project": outcome.job.project, "message": outcome.message}
+        for outcome in outcomes
+    ]
     return {"node": name, "outcome": "uncordoned", "jobs": jobs}
 
 
@@ -70,36 +73,39 @@ def _write_node(tx: Tx, node: Node, options: WriteOptions) -> None:
 
 
 def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[Outcome]:
-    """The jobs of the drain and of the node, by name. Once the drain is over, only those that still move."""
+    """Yield an outcome for each job in the drain or on the node, by name. After the drain, only for moving jobs."""
     node = drain.spec.node
-    here = {claim.owner for claim in ledger.list_allocations(tx, node=node) if claim.owner.kind == "job"}
-    known = {job_ref(one.job_id, one.project): one for one in drain.status.jobs}
-    for ref in sorted(here | known.keys()):
+    on_node = {claim.owner for claim in ledger.list_allocations(tx, node=node) if claim.owner.kind == "job"}
+    drain_jobs = {job_ref(entry.job_id, entry.project): entry for entry in drain.status.jobs}
+    for ref in sorted(on_node | drain_jobs.keys()):
         job = resources.find(tx, ref)
         if not isinstance(job, Job):
             if drain.runs:
                 yield Outcome(ref, "was deleted")
             continue
         labelled = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
-        move = next((one for one in labelled if isinstance(one, Migration) and not one.status.over), None)
+        move = next(
+            (migration for migration in labelled if isinstance(migration, Migration) and not migration.status.over),
+            None,
+        )
         if move is None and not drain.runs:
             continue
         if move is not None:
-            yield _of_move(drain, ref, move, abort_moves=abort_moves)
-        elif ref in here:
+            yield _migration_outcome(drain, ref, move, abort_moves=abort_moves)
+        elif ref in on_node:
             yield Outcome(ref, f"stays on {node}")
         else:
-            yield Outcome(ref, f"has left: {known[ref].reason}")
+            yield Outcome(ref, f"has left the node: {drain_jobs[ref].reason}")
 
 
-def _of_move(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> Outcome:
+def _migration_outcome(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> Outcome:
     node, status = drain.spec.node, move.status
-    own = move.labels.get(DRAIN_LABEL) == drain.uid
+    from_drain = move.labels.get(DRAIN_LABEL) == drain.uid
     if not has_had_turn(status.phase):
-        if own or abort_moves:
-            return Outcome(job, f"stays on {node}: its move had not begun", move)
-        return Outcome(job, f"still moves away, as {move.ref} asks for")
-    past = status.strategy is not None and is_past_return(status.strategy, status.phase)
-    if abort_moves and not past:
-        return Outcome(job, f"stays on {node}: its move to {status.target_node} is aborted", move)
-    return Outcome(job, f"moves on to {status.target_node}: its move has begun")
+        if from_drain or abort_moves:
+            return Outcome(job, f"stays on {node}: its move had not started", move)
+        return Outcome(job, f"will still move, as requested by {move.ref}")
+    past_return = status.strategy is not None and is_past_return(status.strategy, status.phase)
+    if abort_moves and not past_return:
+        return Outcome(job, f"stays on {node}: its move to {status.target_node} was aborted", move)
+    return Outcome(job, f"is still moving to {status.target_node}: its move has already started")

@@ -1,4 +1,4 @@
-"""Watches: the changes of one kind as a stream of JSON lines, from a revision or after a snapshot."""
+"""Streams the changes to one kind as JSON lines, starting from a revision or a snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rmctl.store.db.transaction import Tx
 
 BATCH = 500
 POLL_SECONDS = 5.0
-"""The log of changes is read at least so often, in case the signal of a commit was missed."""
+"""The fallback interval for polling the change log, in case a commit notification is missed."""
 BOOKMARK_SECONDS = 30.0
 Shape = Callable[[Document], Document]
 ANY_LABELS = Selector()
@@ -30,9 +30,10 @@ ANY_LABELS = Selector()
 
 @dataclass(frozen=True)
 class Watch:
-    """With `snapshot` the stream begins with all current resources, else with the changes after `revision`.
+    """The options of a watch.
 
-    Without a revision, it begins with the next change.
+    With `snapshot`, the stream starts with all current resources. Otherwise it starts with the changes after
+    `revision`, or with the next change if there is no revision.
     """
 
     kind: Kind
@@ -49,10 +50,10 @@ class Watch:
 
 @dataclass
 class Position:
-    """The state of a stream: `revision` is the last one sent.
+    """A stream's position. `revision` is the last revision sent.
 
-    `known` are the (project, name) pairs of the resources that match the selectors, as far as the client knows. A
-    client that continues from an older revision may know others, up to the revision `unsure`.
+    `known` holds the (project, name) pairs that the client believes match its selectors. If the client resumed from an
+    older revision, the set may be inaccurate for changes up to revision `uncertain_until`.
     """
 
     revision: int
@@ -61,7 +62,7 @@ class Position:
 
 
 async def stream(watch: Watch, threads: Threads, hub: Hub) -> AsyncIterator[bytes]:
-    """The lines of a watch. Raises a problem before the first line; later errors are lines of the stream."""
+    """Start a watch and return its lines. Setup errors raise Problem; later errors are sent in the stream."""
     position, first = await threads.read(lambda tx: start(tx, watch))
     return _lines(watch, threads, hub, position, first)
 
@@ -98,7 +99,7 @@ async def _lines(
 
 
 def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
-    """The position before the first change, and the resources of the snapshot. Raises a problem."""
+    """Return the starting position and the snapshot's resources. Raises Problem."""
     head = changes.head(tx)
     if watch.revision is not None:
         check_not_future(tx, watch.revision)
@@ -119,37 +120,37 @@ def start(tx: Tx, watch: Watch) -> tuple[Position, list[Document]]:
 
 
 def next_events(tx: Tx, watch: Watch, position: Position) -> tuple[list[tuple[str, Document]], bool]:
-    """(events, whether these are all so far). Moves the position, after the last read that may fail."""
+    """Return (events, caught up). The position advances only after all reads have succeeded."""
     check_log(tx, position.revision)
-    found = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=BATCH)
-    caught_up = len(found) < BATCH
-    shown = [replace(change, document=with_agent_facts(tx, change.document)) for change in found]
-    position.revision = changes.head(tx) if caught_up else found[-1].revision
-    return [event for change in shown if (event := _event(watch, position, change))], caught_up
+    batch = changes.since(tx, position.revision, kind=watch.kind.name, project=watch.project, limit=BATCH)
+    caught_up = len(batch) < BATCH
+    enriched = [replace(change, document=with_agent_facts(tx, change.document)) for change in batch]
+    position.revision = changes.head(tx) if caught_up else batch[-1].revision
+    return [event for change in enriched if (event := _event(watch, position, change))], caught_up
 
 
 def check_log(tx: Tx, revision: int) -> None:
-    """Raises a 410 problem if changes after this revision have been deleted, or if there is no such revision yet."""
+    """Raise a 410 problem if the changes after `revision` have been pruned, or if `revision` is in the future."""
     check_not_future(tx, revision)
     if changes.oldest(tx) > revision + 1:
         raise expired()
 
 
 def _event(watch: Watch, position: Position, change: Change) -> tuple[str, Document] | None:
-    """The event for this client. A resource that starts or stops to match its selectors is added or deleted for it."""
+    """Convert a change to a watch event. Starting or ceasing to match the selectors is reported as ADDED or DELETED."""
     fields = watch.listing.fields.expressions
     names = Selector(tuple(expression for expression in fields if expression.key != NODE_FIELD))
     if not is_document_selected(change.document, ANY_LABELS, names):
         return None
     key = (change.ref.project, change.ref.name)
-    had = key in position.known
-    unsure = change.revision <= position.unsure
+    was_known = key in position.known
+    is_uncertain = change.revision <= position.unsure
     matches = is_document_selected(change.document, watch.listing.labels, watch.listing.fields)
     if change.type != "DELETED" and matches:
         position.known.add(key)
-        return (change.type if had or unsure else "ADDED"), change.document
+        return (change.type if was_known or is_uncertain else "ADDED"), change.document
     position.known.discard(key)
-    if had or (unsure and (matches or change.type == "MODIFIED")):
+    if was_known or (is_uncertain and (matches or change.type == "MODIFIED")):
         return "DELETED", change.document
     return None
 

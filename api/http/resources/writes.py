@@ -1,4 +1,4 @@
-"""Create, replace, apply, patch and delete one resource in a transaction."""
+"""Creates, replaces, applies, patches and deletes a single resource within a transaction."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from rmctl.store.specs import generations, managed_fields
 
 Outcome = Literal["created", "configured", "unchanged"]
 Patch = Callable[[Tx, AnyResource], tuple[Submission, Document]]
-"""Makes the submission and the desired fields from the current resource."""
+"""Builds the submission and the desired fields from the live resource."""
 MAX_SPEC_BYTES = 1024 * 1024
 
 
@@ -69,18 +69,18 @@ class Written:
     interrupted: Interrupted = UNINTERRUPTED
     hint: str = ""
     kept: tuple[field_ownership.KeptField, ...] = ()
-    """Fields that keep the value of another manager."""
+    """Fields that retained another manager's value."""
     changes: tuple[SpareChange, ...] = ()
-    """The changed fields of a spare pool."""
+    """For a spare pool, the fields that changed."""
     spec_moved: bool = True
-    """Whether the write started a new generation."""
+    """Whether the write created a new generation."""
 
     def with_warnings(self, warnings: Iterable[str]) -> Written:
         return replace_with(self, warnings=(*self.warnings, *warnings))
 
 
-class _Checked(NamedTuple):
-    """A spec after validation. `status` is the initial status of a custom resource."""
+class _ValidatedSpec(NamedTuple):
+    """A validated spec. `status` is a custom resource's initial status."""
 
     document: Document
     parsed: Spec | None = None
@@ -89,8 +89,8 @@ class _Checked(NamedTuple):
     warnings: Sequence[str] = ()
 
 
-class _Merged(NamedTuple):
-    """The fields of a resource after an apply, and the rows of `managed_fields` that change."""
+class _MergeResult(NamedTuple):
+    """A resource's fields after an apply, and the `managed_fields` rows to update."""
 
     fields: Document
     owners: Mapping[str, str]
@@ -103,7 +103,7 @@ Write = Callable[[Tx], Written]
 
 
 def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> Written:
-    """Raises a problem; AlreadyExists if the name is taken."""
+    """Create a resource. Raises Problem, with reason AlreadyExists if the name is taken."""
     live = resources.find(tx, submission.ref)
     if live is not None:
         raise deletions.still_deleting(tx, live, options.caller) if live.deleting else already_exists(live.ref)
@@ -114,14 +114,14 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
         if value is not None
     ]
     desired = merge.without_nulls(submission.owned_fields)
-    written, more = _store(tx, submission.ref, None, desired, options, lookups)
+    written, store_warnings = _store(tx, submission.ref, None, desired, options, lookups)
     owners = field_ownership.after_apply({}, options.manager, field_ownership.owned_fields(written))
     managed_fields.put(tx, written.uid, options.manager, owners[options.manager])
-    return Written(written, "created", (*warnings, *more, *_warn_of_pause(tx, written)))
+    return Written(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
 
 
 def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> Written:
-    """Replace the whole resource, except its system labels. Raises a problem; NotFound if it does not exist."""
+    """Replace a resource, preserving its system labels. Raises Problem, with reason NotFound if it does not exist."""
     live = get_live(tx, submission.ref, None)
     rules.check_preconditions(live, submission)
     system_labels = {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}
@@ -133,10 +133,10 @@ def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refe
 def apply(
     tx: Tx, submission: Submission, options: WriteOptions, lookups: References, *, yielding: bool = False
 ) -> Written:
-    """Merge the submission with the current resource and the last one that this manager applied.
+    """Three-way merge the submission with the live resource and this manager's last applied state.
 
-    Raises a problem; a conflict if another manager owns a field that differs. With `yielding`, such a field is no
-    conflict: it keeps its value if the manager submits the same value as the last time, and else gets the new one.
+    Raises Problem, with reason Conflict if another manager owns a field that would change. With `yielding`, such a
+    field keeps its value if the manager submits the same value as last time, and is taken over if the value is new.
     """
     ref = submission.ref
     live = resources.find(tx, ref)
@@ -150,9 +150,9 @@ def apply(
         ("merge", ref), inputs, lookups, lambda _: _merge(submission, live, rows, options, yielding=yielding)
     )
     undone = () if live is None else generations.list_undone(tx, live)
-    written, more = _store(tx, ref, live, merged.fields, options, lookups, moved=merged.moved)
+    written, store_warnings = _store(tx, ref, live, merged.fields, options, lookups, moved=merged.moved)
     managed_fields.put_texts(tx, written.uid, merged.owners)
-    warnings += [*more, *_warn_of_pause(tx, written)]
+    warnings += [*store_warnings, *_warn_of_pause(tx, written)]
     if live is None:
         return Written(written, "created", tuple(warnings))
     if written.generation != live.generation:
@@ -162,14 +162,14 @@ def apply(
 
 
 def is_still_admitted(ref: Ref, options: WriteOptions, lookups: References) -> bool:
-    """Whether everything that the validation of a rehearsed write has looked up is unchanged."""
+    """Return True if the lookups made while prevalidating this write are still current."""
     return options.memo.holds(("spec", ref), lookups)
 
 
 def _merge(
     submission: Submission, live: AnyResource | None, rows: Mapping[str, str], options: WriteOptions, *, yielding: bool
-) -> _Merged:
-    """The pure part of `apply`. `rows` are the resource's rows of `managed_fields`. Raises a problem."""
+) -> _MergeResult:
+    """Compute an apply without side effects. `rows` are the resource's `managed_fields` rows. Raises Problem."""
     manager, desired = options.manager, merge.without_nulls(submission.owned_fields)
     errors = rules.system_label_errors(live, desired["labels"])
     if errors:
@@ -182,30 +182,30 @@ def _merge(
         return {name: text for name, text in texts.items() if rows.get(name) != text}
 
     if live is None:
-        return _Merged(desired, changed_rows(field_ownership.after_apply({}, manager, desired)))
+        return _MergeResult(desired, changed_rows(field_ownership.after_apply({}, manager, desired)))
     owners = field_ownership.migrate_client_side_apply(live, managed_fields.parse_managers(rows), manager)
     others = {name: fields for name, fields in owners.items() if name != manager}
     current = field_ownership.owned_fields(live)
     conflicts = merge.conflicts(current, desired, others)
-    left, taken, refused = field_ownership.sort_conflicts(
+    skipped, taken, rejected = field_ownership.sort_conflicts(
         conflicts, managed_fields.parse_last_applied(rows, manager), desired
     )
     if not yielding or options.force:
-        left, taken, refused = (), conflicts, () if options.force else conflicts
-    if refused:
-        raise _ownership_conflict(submission.ref, refused)
-    mine = merge.without_paths(desired, [conflict.path for conflict in left])
-    merged = merge.three_way(current, owners.get(manager, {}), mine, others)
-    return _Merged(
+        skipped, taken, rejected = (), conflicts, () if options.force else conflicts
+    if rejected:
+        raise _ownership_conflict(submission.ref, rejected)
+    applied = merge.without_paths(desired, [conflict.path for conflict in skipped])
+    merged = merge.three_way(current, owners.get(manager, {}), applied, others)
+    return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
-        changed_rows(field_ownership.after_apply(owners, manager, mine, [conflict.path for conflict in taken])),
-        field_ownership.kept_fields(left, desired, current),
+        changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
+        field_ownership.kept_fields(skipped, desired, current),
         not merge.same(live.document, merged.get("spec") or {}),
     )
 
 
 def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: References) -> Written:
-    """Patch the current resource. Raises a problem, and NotFound."""
+    """Patch the live resource. Raises Problem or NotFound."""
     live = resources.get(tx, ref)
     submission, desired = patch(tx, live)
     rules.check_preconditions(live, submission)
@@ -216,7 +216,7 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
 
 
 def set_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> Written:
-    """Replace a resource by an earlier state, and leave the owners of its fields to the caller. Raises a problem."""
+    """Roll a resource back to an earlier state. The caller must update field ownership. Raises Problem."""
     written, warnings = _store(tx, live.ref, live, desired, options, lookups)
     return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], options, lookups)
 
@@ -224,7 +224,7 @@ def set_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions
 def restore(
     tx: Tx, ref: Ref, desired: Document, options: WriteOptions, lookups: References, *, generation: int
 ) -> Written:
-    """Create a deleted resource again, and leave the owners of its fields to the caller. Raises a problem."""
+    """Recreate a deleted resource. The caller must restore field ownership. Raises Problem."""
     written, warnings = _store(tx, ref, None, desired, options, lookups, generation)
     return Written(written, "created", (*warnings, *_warn_of_pause(tx, written)))
 
@@ -232,9 +232,9 @@ def restore(
 def delete(
     tx: Tx, ref: Ref, *, uid: str | None = None, resource_version: int | None = None
 ) -> tuple[AnyResource, AnyResource | None]:
-    """Request the deletion; a second request changes nothing. Raises a problem.
+    """Request a resource's deletion. This is idempotent. Raises Problem.
 
-    Returns the resource before the call, and after it; None if it was removed at once.
+    Returns the resource before and after the call. The latter is None if it was removed immediately.
     """
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
@@ -244,17 +244,17 @@ def delete(
 
 
 def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
-    """Raises a problem if the resource is missing, or does not have the `uid` that the caller expects."""
+    """Return the live resource. Raises Problem if it is missing or does not have the expected `uid`."""
     live = resources.find(tx, ref)
     if live is None:
         raise not_found(ref)
     if uid is not None and uid != live.uid:
-        raise conflict(ref, f"has been deleted and created again (have uid {uid}, now {live.uid})")
+        raise conflict(ref, f"has been deleted and recreated (have uid {uid}, now {live.uid})")
     return live
 
 
 def refuse_orphans(tx: Tx, ref: Ref) -> None:
-    """Raises a problem if the resource owns others, since a deletion never leaves them behind."""
+    """Raise a conflict if the resource owns other resources, because deletion always cascades."""
     live = resources.find(tx, ref)
     owned = resources.children(tx, live.uid) if live is not None else ()
     if owned:
@@ -268,19 +268,19 @@ def _update(
     before = field_ownership.owned_fields(live)
     manager = options.manager
     if live.ref.kind == "job":
-        refused = rules.job_write_problem(live, live.ref, before, desired)
-        if refused:
-            raise refused
+        problem = rules.job_write_problem(live, live.ref, before, desired)
+        if problem:
+            raise problem
         manager = rules.VERBS
-    written, more = _store(tx, live.ref, live, desired, options, lookups)
+    written, store_warnings = _store(tx, live.ref, live, desired, options, lookups)
     if written is not live:
         field_ownership.store_update(
             tx, live.uid, manager, before, field_ownership.owned_fields(written), managed_fields.managers(tx, live.uid)
         )
-    if written.generation != live.generation:  # else the write may be the pause itself
-        more += _warn_of_pause(tx, written)
-    result = _result(tx, live, written, [*warnings, *more], options, lookups)
-    if live.ref.kind == "bundle" and written.spec.restarted_at != live.spec.restarted_at:  # the caller asks for it
+    if written.generation != live.generation:  # otherwise, this write may be the pause itself
+        store_warnings += _warn_of_pause(tx, written)
+    result = _result(tx, live, written, [*warnings, *store_warnings], options, lookups)
+    if live.ref.kind == "bundle" and written.spec.restarted_at != live.spec.restarted_at:  # an explicit restart
         return replace_with(result, interrupted=result.interrupted._replace(restarts=()))
     return result
 
@@ -296,16 +296,16 @@ def _store(
     *,
     moved: bool | None = None,
 ) -> tuple[AnyResource, list[str]]:
-    """The resource after the write, and warnings. `generation` is that of a new one.
+    """Validate and store a resource, and return it with any warnings. Raises a single problem with all errors.
 
-    `moved` says whether the spec changes, if the caller knows. Raises one problem with all errors.
+    `generation` applies only to a new resource. `moved` is whether the spec changed, or None if not yet known.
     """
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
     if live is not None and live.deletion_timestamp is not None and not (moved and ref.kind == "bundle"):
         raise deletions.still_deleting(tx, live, options.caller)
-    checked = _Checked(spec)
+    checked = _ValidatedSpec(spec)
     errors = rules.system_label_errors(live, labels)
     if moved:
         check = partial(_check_spec, ref, live, spec, options)
@@ -319,7 +319,7 @@ def _store(
     if live is None:
         system = migrations.system_fields(tx, ref, spec) if ref.kind == "migration" else migrations.NO_FIELDS
         labels = {**labels, **system.labels}
-        made = resources.create(
+        created = resources.create(
             tx,
             ref,
             spec,
@@ -330,7 +330,7 @@ def _store(
             generation=generation,
             spec=checked.parsed,
         )
-        return made, warnings
+        return created, warnings
     if live.deletion_timestamp is not None:
         live = resources.cancel_deletion(tx, live, spec)
     document = spec if moved else None
@@ -340,13 +340,13 @@ def _store(
 
 def _check_spec(
     ref: Ref, live: AnyResource | None, spec: Document, options: WriteOptions, lookups: Lookups
-) -> _Checked:
-    """Validate a new or changed spec. It reads the store only through `lookups`, so that the result can be reused."""
+) -> _ValidatedSpec:
+    """Validate a new or changed spec. The store is read only through `lookups`, so that the result can be cached."""
     _check_size(ref, spec)
     spec, malformed, warnings = rules.check_spec(ref.kind, spec, options.validation, new=live is None)
     errors = [*malformed, *(() if live is None else rules.immutable_errors(live, spec))]
     if malformed:
-        return _Checked(spec, errors=errors)
+        return _ValidatedSpec(spec, errors=errors)
     parsed, before = BY_NAME[ref.kind].spec.model_validate(spec), None if live is None else live.spec
     if options.caller is not None:
         projects.check_spec(options.caller, parsed)
@@ -355,14 +355,14 @@ def _check_spec(
         status = _propose_status(ref, spec)
         warnings += admission.check(ref, parsed, lookups)
     except Invalid as error:
-        return _Checked(spec, errors=[*errors, *error.errors])
-    return _Checked(spec, parsed, status, errors, [*warnings, *warn_of_unshared_volumes(parsed, before)])
+        return _ValidatedSpec(spec, errors=[*errors, *error.errors])
+    return _ValidatedSpec(spec, parsed, status, errors, [*warnings, *warn_of_unshared_volumes(parsed, before)])
 
 
 def _propose_status(ref: Ref, spec: Document) -> Status | None:
-    """The initial status that the definition file of a custom kind returns; None for other kinds.
+    """Return a custom resource's initial status from its definition file, or None for a built-in kind.
 
-    Raises Invalid, and Unresolved until the file has been asked: see `_write_resolved` in threads.py.
+    Raises Invalid, or Unresolved if the file has not been evaluated yet (see `_write_resolved` in threads.py).
     """
     propose = BY_NAME[ref.kind].propose
     if propose is not None:
@@ -382,19 +382,19 @@ def _check_size(ref: Ref, spec: Document) -> None:
 def _result(
     tx: Tx, live: AnyResource, written: AnyResource, warnings: list[str], options: WriteOptions, lookups: References
 ) -> Written:
-    # The report reads every affected job. It is only informative, so that of the rehearsal is recent enough.
+    # The report reads every affected job. It is only informational, so the dry run's result is recent enough.
     inputs = (live.uid, live.generation, written.document, written is live)
     report = partial(_affected_jobs, tx, live, written)
     stopped, interrupted = options.memo.recall(("jobs", live.ref), inputs, lookups, report)
     if written is live:
         return Written(live, "unchanged", (*warnings, *stopped), hint=_hint_for_unchanged(live))
-    moved = written.generation != live.generation
+    spec_changed = written.generation != live.generation
     changes = _spare_changes(live, written) if live.ref.kind == "spare-pool" else ()
-    return Written(written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_moved=moved)
+    return Written(written, "configured", (*warnings, *stopped), interrupted, changes=changes, spec_moved=spec_changed)
 
 
 def _affected_jobs(tx: Tx, live: AnyResource, written: AnyResource, lookups: Lookups) -> tuple[list[str], Interrupted]:
-    """Warnings about jobs that stay stopped, and the jobs that the write interrupts."""
+    """Return warnings about jobs that remain stopped, and the jobs that the write interrupts."""
     is_bundle = live.ref.kind == "bundle"
     if written.generation == live.generation:
         return _warn_of_stopped_jobs(tx, live) if is_bundle and written is live else [], UNINTERRUPTED
@@ -407,15 +407,15 @@ def _spare_changes(live: AnyResource, written: AnyResource) -> tuple[SpareChange
 
 
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:
-    """People write a resource to have it reconciled, which a paused one is not."""
+    """Warn if the resource is paused, since the write will not be reconciled."""
     pause = describe_pause(tx, written)
     return [f"{shown(*written.ref[:2])} {pause}"] if pause else []
 
 
 def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: AnyResource) -> list[str]:
-    """People may not know that somebody has undone the spec that they apply."""
+    """Warn if the applied spec matches a generation that was rolled back, which the user may not be aware of."""
     return [
-        f"this is generation {earlier.number} again, which {earlier.undone_by} undid"
+        f"this reapplies generation {earlier.number}, which {earlier.undone_by} rolled back"
         f" {format_age(tx.now - earlier.undone_at)} ago"
         for earlier in undone
         if earlier.undone_at is not None and merge.same(earlier.document, written.document)
@@ -423,20 +423,20 @@ def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: A
 
 
 def _warn_of_stopped_jobs(tx: Tx, written: AnyResource) -> list[str]:
-    """People apply or restart a bundle or job to have it run, which a stopped job does not."""
+    """Warn about stopped jobs, since applying or restarting does not start them."""
     names = stopped_jobs(tx, written)
     are = "are" if len(names) > 1 else "is"
-    return [f"{', '.join(names)} {are} stopped: not started until `rmctl start {' '.join(names)}`"] if names else []
+    return [f"{', '.join(names)} {are} stopped until you run `rmctl start {' '.join(names)}`"] if names else []
 
 
 def _hint_for_unchanged(live: AnyResource) -> str:
-    """The way out for a resource that does not work, since applying the same spec does not.
+    """Return a recovery hint for a failing resource, since reapplying the same spec has no effect.
 
-    The spec of a custom resource may have become invalid: an unchanged one is not validated again.
+    A custom resource's spec may have become invalid, because unchanged specs are not revalidated.
     """
     if live.ref.kind == "bundle" and live.status.broken is not None:
         return f"rmctl restart {live.ref}"
-    current = [found for found in live.status.conditions if found.observed_generation >= live.generation]
+    current = [condition for condition in live.status.conditions if condition.observed_generation >= live.generation]
     ready, stalled = (conditions.find(current, name) for name in ("Ready", "Stalled"))
     if stalled is not None and stalled.status == "True":
         return f"{live.ref} is stalled: {shortened(stalled.message)}; rmctl why {live.ref}"
@@ -447,8 +447,12 @@ def _hint_for_unchanged(live: AnyResource) -> str:
 
 def _ownership_conflict(ref: Ref, conflicts: tuple[merge.FieldConflict, ...]) -> Problem:
     causes = [
-        Cause(f"set by {found.manager}", field_ownership.manifest_path(found.path), "FieldManagerConflict")
-        for found in conflicts
+        Cause(
+            f"set by {field_conflict.manager}",
+            field_ownership.manifest_path(field_conflict.path),
+            "FieldManagerConflict",
+        )
+        for field_conflict in conflicts
     ]
     message = ", ".join(f"{cause.field} was {cause.message}" for cause in causes)
-    return conflict(ref, message, causes=causes, hint="take the field over with --force-conflicts, or leave it out")
+    return conflict(ref, message, causes=causes, hint="use --force-conflicts to take ownership, or omit the field")

@@ -1,1 +1,1 @@
-"""The files that define kinds: found, loaded, watched."""
+"""Discovers, loads and watches definition files."""

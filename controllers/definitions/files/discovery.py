@@ -1,4 +1,4 @@
-"""Finds the definition and workflow files of each project."""
+"""Discovers each project's definition and workflow files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TAKEN = frozenset(
 
 @dataclass(frozen=True)
 class Found:
-    """Definition files by kind, and the files that are refused, with the reason."""
+    """Definition files by kind, and rejected files with the reason for each."""
 
     files: Mapping[str, Path]
     refused: Mapping[Path, str] = field(default_factory=dict)
@@ -28,9 +28,9 @@ class Found:
 
 @dataclass(frozen=True)
 class Folders:
-    """`shipped` comes with rmctl; the user's folder shadows it, and a project's own shadows both.
+    """The directories to search. A project's own directory shadows the user's, which shadows the `shipped` one.
 
-    Each of them has a folder for definitions, the default, and one for `workflows`.
+    Each has one subdirectory for definitions, which is searched by default, and one for workflows.
     """
 
     user: Path
@@ -46,59 +46,65 @@ class Folders:
         return replace(self, folder=WORKFLOWS)
 
     def find_files(self, project: str) -> Found:
-        """The files that a project can use."""
+        """Return the files available to a project."""
         files: dict[str, Path] = {}
-        refused: dict[Path, str] = {}
-        for place in self._places(project):
-            for path in _listed(place, self.suffix):
+        rejected: dict[Path, str] = {}
+        for directory in self._search_directories(project):
+            for path in _list_files(directory, self.suffix):
                 try:
                     name = _kind(path) if self.folder == FOLDER else kind_of(path, self.suffix)
                     files[name] = path
                 except Unusable as error:
-                    refused[path] = str(error)
-        return Found(files, refused)
+                    rejected[path] = str(error)
+        return Found(files, rejected)
 
     def places(self) -> tuple[Path, ...]:
-        """The folders where people may put files, those of projects first."""
-        own = (self._own(project) for project in self.projects)
-        return tuple(place / self.folder for place in (*own, self.user) if place is not None)
+        """Return the directories where users can add files, project directories first."""
+        project_directories = (self._project_directory(project) for project in self.projects)
+        return tuple(
+            directory / self.folder for directory in (*project_directories, self.user) if directory is not None
+        )
 
     def kinds(self) -> frozenset[str]:
-        """The kinds that at least one project can use."""
+        """Return the kinds available to at least one project."""
         return frozenset(kind for project in ("", *self.projects) for kind in self.find_files(project).files)
 
     def shadowed_kinds(self) -> frozenset[str]:
-        """The built-in kinds whose name a file of at least one project has."""
+        """Return the built-in kinds that are shadowed by a definition file in at least one project."""
         return registry.BUILT_IN.intersection(map(kind_of, self.paths()))
 
     def paths(self) -> frozenset[Path]:
-        """The definition files of all projects."""
+        """Return the definition files of all projects."""
         return frozenset(path for project in ("", *self.projects) for path in self.find_files(project).files.values())
 
-    def _places(self, project: str) -> list[Path]:
-        return [place / self.folder for place in (self.shipped, self.user, self._own(project)) if place is not None]
+    def _search_directories(self, project: str) -> list[Path]:
+        return [
+            directory / self.folder
+            for directory in (self.shipped, self.user, self._project_directory(project))
+            if directory is not None
+        ]
 
-    def _own(self, project: str) -> Path | None:
+    def _project_directory(self, project: str) -> Path | None:
         root = self.projects.get(project)
         return None if root is None else root / ".rm"
 
 
-def _listed(place: Path, suffix: str) -> list[Path]:
+def _list_files(directory: Path, suffix: str) -> list[Path]:
     try:
-        return sorted(path for path in place.iterdir() if path.name.endswith(suffix))
+        return sorted(path for path in directory.iterdir() if path.name.endswith(suffix))
     except OSError:
         return []
 
 
 def _kind(path: Path) -> str:
-    """The name under which the file's kind is stored. Raises Unusable for a name that is invalid or reserved."""
+    """Return the stored name of the file's kind. Raises an error if the name is invalid or reserved."""
     kind = kind_of(path)
     other = registry.find_kind(kind)
     newer_built_in = other is not None and other.name in registry.BUILT_IN - RESERVED_KINDS
     if kind in TAKEN or (
         other is not None and not newer_built_in and (other.name in RESERVED_KINDS or other.name != kind)
     ):
-        raise Unusable(f"{path}: the name {kind} is reserved by rmctl: choose another one")
+        raise Unusable(f"{path}: the name {kind} is reserved by rmctl: choose a different name")
     stored = registry.stored_name(kind)
     if stored != kind and path.with_name(stored + SUFFIX).exists():
         raise Unusable(f"{path}: {stored}{SUFFIX} defines the same kind: remove one of them")

@@ -1,4 +1,4 @@
-"""Loads definition files, each read once, so that the code that runs is the code that was hashed."""
+"""Loads definition files, reading each only once so that the executed code is exactly the code that was hashed."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ SUFFIX = ".resource_manager.py"
 WORKFLOW_SUFFIX = ".workflow.py"
 Named = TypeVar("Named", Definition, Workflow)
 EXTRAS = {"gidgethub": "github", "httpx": "github"}
-"""The optional modules that the SDK imports, and the extra that installs each."""
+"""Maps the SDK's optional imports to the extra that installs them."""
 MAX_SOURCE = 1024 * 1024
 
 
 class Unusable(Exception):
-    """The file cannot be used as a definition. The text says why."""
+    """The file cannot be used as a definition. The message gives the reason."""
 
 
 class Code(NamedTuple):
-    """A definition file and the modules beside it by name, as they were read, with the SHA-256 of them all in hex."""
+    """The contents of a definition file and its sibling modules (by name), with their combined SHA-256 in hex."""
 
     text: bytes
     modules: Mapping[str, bytes]
@@ -39,7 +39,7 @@ class Code(NamedTuple):
 
 
 def kind_of(path: Path, suffix: str = SUFFIX) -> str:
-    """The name of the kind or workflow, from the name of its file. Raises Unusable."""
+    """Return the kind or workflow name derived from the filename. Raises InvalidDefinition."""
     name = path.name.removesuffix(suffix)
     if name == path.name or not KIND.fullmatch(name):
         raise Unusable(f"{path.name}: expected NAME{suffix}, where NAME matches {KIND.pattern}")
@@ -47,39 +47,39 @@ def kind_of(path: Path, suffix: str = SUFFIX) -> str:
 
 
 def source(path: Path) -> Code:
-    """Raises Unusable if the file cannot be read. Modules that cannot be read are left out."""
+    """Read a file and its sibling modules, skipping unreadable modules. Raises InvalidDefinition."""
     text = _read(path)
     modules = {}
     for module in find_modules(path.parent):
         with suppress(Unusable):
             modules[module.stem] = _read(module)
     digest = hashlib.sha256(text)
-    for name, other in modules.items():
-        digest.update(f"\n{name} {len(other)}\n".encode() + other)
+    for name, content in modules.items():
+        digest.update(f"\n{name} {len(content)}\n".encode() + content)
     return Code(text, modules, digest.hexdigest())
 
 
 def _read(path: Path) -> bytes:
-    """Raises Unusable."""
+    """Read a source file. Raises InvalidDefinition if it is unreadable or too large."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):
-            raise Unusable(f"{path}: is not a regular file")
+            raise Unusable(f"{path}: not a regular file")
         with path.open("rb") as file:
             text = file.read(MAX_SOURCE + 1)
     except OSError as error:
         raise Unusable(f"{path}: {error.strerror or error}") from error
     if len(text) > MAX_SOURCE:
-        raise Unusable(f"{path}: at most {MAX_SOURCE} bytes")
+        raise Unusable(f"{path}: exceeds the limit of {MAX_SOURCE} bytes")
     return text
 
 
 def load(path: Path, digest: str | None = None) -> Definition:
-    """Run a file as a module and return its one definition. Raises Unusable, also for another digest than expected."""
+    """Execute a file and return its single definition. Raises InvalidDefinition, including on a digest mismatch."""
     return _exported(path, SUFFIX, Definition, digest)
 
 
 def load_workflow(path: Path, digest: str | None = None) -> Workflow:
-    """As `load`, of a workflow's file."""
+    """Like `load`, for a workflow file."""
     return _exported(path, WORKFLOW_SUFFIX, Workflow, digest)
 
 
@@ -100,13 +100,13 @@ def _exported(path: Path, suffix: str, type_: type[Named], digest: str | None) -
         raise Unusable(f"{path}: out of memory") from error
     except Exception as error:
         raise Unusable(f"{path}: {_describe(error, path)}") from error
-    exported = {id(one): one for one in vars(module).values() if isinstance(one, type_)}
+    exported = {id(value): value for value in vars(module).values() if isinstance(value, type_)}
     if len(exported) != 1:
         raise Unusable(f"{path}: expected one {type_.__name__.lower()}, found {len(exported) or 'none'}")
-    (found_one,) = exported.values()
-    if found_one.name != name:
-        raise Unusable(f'{path}: defines "{found_one.name}", the file name says "{name}"')
-    return found_one
+    (definition,) = exported.values()
+    if definition.name != name:
+        raise Unusable(f'{path}: defines "{definition.name}", but the filename requires "{name}"')
+    return definition
 
 
 def _describe(error: Exception, path: Path) -> str:
@@ -115,9 +115,9 @@ def _describe(error: Exception, path: Path) -> str:
         return f"{file}line {error.lineno}: {error.msg}" if error.lineno else error.msg
     if isinstance(error, ModuleNotFoundError) and (extra := EXTRAS.get((error.name or "").partition(".")[0])):
         return (
-            f'needs the module {error.name}, from the extra "{extra}" of rmctl. Install it on the server: '
-            f"`pipx install --force '.[{extra}]'` in a checkout, or the same with uv tool or pip"
+            f'requires module {error.name}, from rmctl\'s "{extra}" extra. Install it on the server with '
+            f"`pipx install --force '.[{extra}]'` from a checkout, or the uv tool or pip equivalent"
         )
-    frames = [one for one in traceback.extract_tb(error.__traceback__) if one.filename == str(path)]
-    where = f"line {frames[-1].lineno}: " if frames else ""
-    return f"{where}{describe(error)}"
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
+    location = f"line {frames[-1].lineno}: " if frames else ""
+    return f"{location}{describe(error)}"

@@ -1,4 +1,4 @@
-"""The modules beside definition files, which all definitions and workflows in that folder can import."""
+"""Lets definitions and workflows import the sibling modules in their directory."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from types import ModuleType
 
 
 def find_modules(folder: Path) -> list[Path]:
-    """The files `NAME.py` of a folder, sorted. Definitions and workflows have a dot in their name, and are left out."""
+    """Return a directory's `NAME.py` files, sorted. Definitions and workflows have dotted names and are excluded."""
     return sorted(path for path in folder.glob("*.py") if path.stem.isidentifier())
 
 
 class SharedModules(MetaPathFinder):
-    """Imports modules of one folder from texts that were read before. Other modules of the same name come first."""
+    """Imports a directory's modules from previously read sources. Installed modules take precedence."""
 
     def __init__(self, folder: Path, texts: Mapping[str, bytes]) -> None:
         self._folder = folder
         self._texts = texts
 
     def install(self) -> None:
-        """Replace the modules of the file that this process loaded before."""
-        sys.meta_path[:] = [one for one in sys.meta_path if not isinstance(one, SharedModules)]
+        """Install this finder, unloading the sibling modules of any previously loaded file."""
+        sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, SharedModules)]
         for name, module in tuple(sys.modules.items()):
             if isinstance(getattr(module, "__loader__", None), _TextLoader):
                 del sys.modules[name]
@@ -44,7 +44,7 @@ class SharedModules(MetaPathFinder):
 
 
 class _TextLoader(SourceLoader):
-    """Neither reads nor writes bytecode files, which may be out of date."""
+    """Loads a module from memory, bypassing bytecode caches, which could be stale."""
 
     def __init__(self, file: str, text: bytes) -> None:
         self._file = file

@@ -1,4 +1,4 @@
-"""Watches definition files, and the files that resources watch, and wakes the resources that a change concerns."""
+"""Polls definition files and watched files, and enqueues the resources affected by a change."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Watched = dict[Ref, dict[Path, Stamp | None]]
 
 
 class FileWatch:
-    """Enqueues the resources that a changed file concerns; their next pass reads the file."""
+    """Enqueues the resources affected by a changed file, so that their next reconcile rereads it."""
 
     def __init__(self, store: Store, environment: Environment, folders: Folders, watched: Watched) -> None:
         self._store = store
@@ -39,7 +39,7 @@ class FileWatch:
     def start(self) -> None:
         """Enqueue every resource of a custom kind, since files may have changed while the server was down."""
         self._seen = _definition_stamps(self._folders.paths())
-        self._writer.write(_wake_all)
+        self._writer.write(_enqueue_all)
         self._task.start()
 
     def stop(self) -> None:
@@ -47,22 +47,22 @@ class FileWatch:
         self._task.stop()
 
     def check_files(self) -> None:
-        now = _definition_stamps(self._folders.paths())
-        moved = {path for path in {*now, *self._seen} if now.get(path) != self._seen.get(path)}
-        self._seen = now
-        changed = frozenset(registry.stored_name(path.name.partition(".")[0]) for path in moved)
+        current = _definition_stamps(self._folders.paths())
+        changed_paths = {path for path in {*current, *self._seen} if current.get(path) != self._seen.get(path)}
+        self._seen = current
+        changed_kinds = frozenset(registry.stored_name(path.name.partition(".")[0]) for path in changed_paths)
         users = [ref for ref, files in tuple(self._watched.items()) if _stamps(files) != files]
         for ref in users:
             self._watched[ref] = _stamps(self._watched[ref])
-        if changed:
+        if changed_kinds:
             registry.search_definitions()
-            log.info("definitions changed", kinds=sorted(changed))
-        if changed or users:
-            self._writer.write(partial(_wake, kinds=changed, users=users))
+            log.info("definitions changed", kinds=sorted(changed_kinds))
+        if changed_kinds or users:
+            self._writer.write(partial(_enqueue, kinds=changed_kinds, users=users))
 
 
 def _definition_stamps(paths: frozenset[Path]) -> dict[Path, object]:
-    """These change with the file itself, and with the modules beside it."""
+    """Return a stamp per definition file that changes whenever the file or a sibling module changes."""
     modules = {folder: _stamps(find_modules(folder)) for folder in {path.parent for path in paths}}
     return {path: (_stamp(path), modules[path.parent]) for path in paths}
 
@@ -79,14 +79,14 @@ def _stamp(path: Path) -> Stamp | None:
     return status.st_mtime_ns, status.st_size, status.st_ino
 
 
-def _wake(tx: Tx, kinds: frozenset[str], users: list[Ref]) -> None:
-    refs = [one.ref for kind in sorted(kinds) for one in resources.list_all(tx, kind)] + users
+def _enqueue(tx: Tx, kinds: frozenset[str], users: list[Ref]) -> None:
+    refs = [resource.ref for kind in sorted(kinds) for resource in resources.list_all(tx, kind)] + users
     for ref in refs:
         if resources.contains(tx, ref):
             queue.enqueue(tx, ref)
 
 
-def _wake_all(tx: Tx) -> None:
+def _enqueue_all(tx: Tx) -> None:
     for kind in resources.stored_kinds(tx):
         if queue.lane_of(Ref(kind, "")) == queue.DEFINED:
-            _wake(tx, frozenset({kind}), [])
+            _enqueue(tx, frozenset({kind}), [])

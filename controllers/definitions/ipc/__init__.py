@@ -1,1 +1,1 @@
-"""The protocol between server and runner processes."""
+"""The protocol between the server and its runner processes."""

@@ -1,4 +1,4 @@
-"""Child processes of the server: Python modules that run in their own process group, connected by a socket pair."""
+"""Runs a Python module as a child process in its own process group, connected by a socket pair."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NO_REAP = os.WEXITED | os.WNOWAIT
 
 
 class ChildProcess:
-    """The parent's side. The module's `main` starts with `connect_to_parent`."""
+    """The parent's handle on a child. The child module's `main` must start by calling `connect_to_parent`."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class ChildProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """Negative for a signal. None until `kill` has reaped the child."""
+        """The exit code, negative if killed by a signal. None until `kill` has reaped the child."""
         return self._popen.returncode
 
     def signal(self, number: signal.Signals) -> None:
@@ -86,7 +86,7 @@ class ChildProcess:
 
 
 def connect_to_parent(argv: Sequence[str]) -> tuple[socket.socket, list[str]]:
-    """The child's side: apply the resource limits, and return the socket and the module's own arguments."""
+    """In the child, apply the resource limits and return the socket and the remaining arguments."""
     descriptor, memory_bytes = map(int, argv[:2])
     os.set_inheritable(descriptor, False)
     if memory_bytes:

@@ -1,4 +1,4 @@
-"""Describes an error of a definition in one sentence, with its file and line."""
+"""Formats a definition's exception as a one-line message with its file and line number."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ SUFFIXES = (".resource_manager.py", ".workflow.py")
 
 
 def describe(error: BaseException) -> str:
-    """`ValueError: text`, on one line however the error prints itself."""
+    """Format an exception as `ValueError: message`, even if its `__str__` fails."""
     name = type(error).__name__
     if isinstance(error, ValidationError):
-        first, *more = error.errors()
-        where = ".".join(map(str, first["loc"]))
-        text = f"{where}: {first['msg']}" if where else first["msg"].removeprefix("Value error, ")
-        return bounded(f"{error.title}: {text}" + (f" (and {len(more)} more)" if more else ""))
+        first, *rest = error.errors()
+        location = ".".join(map(str, first["loc"]))
+        text = f"{location}: {first['msg']}" if location else first["msg"].removeprefix("Value error, ")
+        return bounded(f"{error.title}: {text}" + (f" (and {len(rest)} more)" if rest else ""))
     try:
         text = str(error)
-    except Exception as other:
-        text = f"its message is unavailable: str() raised {type(other).__name__}"
+    except Exception as str_error:
+        text = f"message unavailable: str() raised {type(str_error).__name__}"
     return bounded(f"{name}: {text}" if text else name)
 
 
 def describe_with_location(error: BaseException) -> str:
-    """As `describe`, with the innermost line of the definition in the traceback."""
-    found = [one for one in traceback.extract_tb(error.__traceback__) if one.filename.endswith(SUFFIXES)]
-    return describe(error) + (f" ({_file_name(found[-1].filename)}:{found[-1].lineno})" if found else "")
+    """Like `describe`, but append the innermost traceback location that is in a definition file."""
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.endswith(SUFFIXES)]
+    return describe(error) + (f" ({_file_name(frames[-1].filename)}:{frames[-1].lineno})" if frames else "")
 
 
 def locate(frame: FrameType | None) -> str:
-    """`site.resource_manager.py:12` for the innermost frame in a definition, or an empty text."""
+    """Return the innermost definition frame's location, such as `site.resource_manager.py:12`, or "" if none."""
     while frame is not None:
         if frame.f_code.co_filename.endswith(SUFFIXES):
             return f"{_file_name(frame.f_code.co_filename)}:{frame.f_lineno}"
@@ -42,7 +42,7 @@ def locate(frame: FrameType | None) -> str:
 
 
 def bounded(text: str) -> str:
-    text = text.encode(errors="backslashreplace").decode()  # half a character cannot be sent
+    text = text.encode(errors="backslashreplace").decode()  # lone surrogates cannot be encoded
     return text if len(text) <= MAX_TEXT else text[:MAX_TEXT] + "…"
 
 

@@ -1,4 +1,4 @@
-"""Runner processes: started in their own process group, and stopped with everything that they started."""
+"""Starts runner processes in their own process groups, and stops them along with their descendants."""
 
 from __future__ import annotations
 
@@ -23,33 +23,38 @@ MODULE = "rmctl.controllers.definitions.runner.main"
 KEPT = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "TMPDIR", "XDG_CONFIG_HOME", "VIRTUAL_ENV")
 GRACE_SECONDS = 2.0
 SEND_SECONDS = 30.0
-"""A process that has not read its messages for so long is stopped."""
+"""A process that does not read its messages within this timeout is stopped."""
 TAIL_BYTES = 16 * 1024
-WAS_AT = "rmctl: was at "
-"""Printed by a runner that is asked to stop, before the file and line where its pass was."""
+WAS_AT = "rmctl: interrupted at "
+"""An interrupted runner prints this prefix, followed by the file and line that it was executing."""
 ADVERTISING = ("(Background on this error", "[SQL: ", "[parameters: ")
-"""Lines behind an error of the database library that do not say what was wrong."""
+"""Prefixes of the lines that SQLAlchemy appends to an error. They do not describe its cause."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """Limits of a runner process. `memory_bytes` of address space; 0 means unlimited."""
+    """A runner process's limits. `memory_bytes` limits the address space, and 0 means unlimited."""
 
     memory_bytes: int = 1024 * 1024 * 1024
     load_seconds: float = 10.0
     grace_seconds: float = GRACE_SECONDS
     pass_on: tuple[str, ...] = field(default=())
-    """Variables of the server's environment that definitions get in addition to those in KEPT."""
+    """Server environment variables to pass to definitions, in addition to INHERITED_VARIABLES."""
     server: str = ""
-    """The address of the server, which definitions get as RMCTL_SERVER unless `pass_on` names that."""
+    """The server's address, passed to definitions as RMCTL_SERVER unless that is one of the extra variables."""
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment of a runner. It imports packages from where the server does."""
-        seen = (*KEPT, *self.pass_on)
-        found = {key: value for key, value in os.environ.items() if key in seen or key.startswith("LC_")}
-        own = {"RMCTL_SERVER": self.server} if self.server else {}
-        return {**own, **found, "PYTHONPATH": str(Path(resources.__file__).parents[2]), "PYTHONUNBUFFERED": "1"}
+        """The runner's environment. It imports packages from the same location as the server."""
+        allowed = (*KEPT, *self.pass_on)
+        inherited = {key: value for key, value in os.environ.items() if key in allowed or key.startswith("LC_")}
+        defaults = {"RMCTL_SERVER": self.server} if self.server else {}
+        return {
+            **defaults,
+            **inherited,
+            "PYTHONPATH": str(Path(resources.__file__).parents[2]),
+            "PYTHONUNBUFFERED": "1",
+        }
 
     @property
     def secrets(self) -> tuple[str, ...]:
@@ -58,9 +63,9 @@ class Limits:
 
 
 class Process(ChildProcess):
-    """One runner process for one file.
+    """A runner process for a single file.
 
-    `notes` is a folder with a file for each running process, from which `reap` finds the runners of a dead server.
+    `pid_directory` holds a file per running process, which `reap` uses to find a crashed server's runners.
     """
 
     def __init__(self, path: Path, digest: str, limits: Limits, notes: Path | None, *, module: str = MODULE) -> None:
@@ -80,59 +85,59 @@ class Process(ChildProcess):
             directory=path.parent,
         )
         self.channel = Channel(self.socket, secrets=limits.secrets, patience=SEND_SECONDS)
-        self._note = None if notes is None else notes / str(self.pid)
-        if self._note is not None:
-            self._note.parent.mkdir(mode=0o700, exist_ok=True)
+        self._pid_file = None if notes is None else notes / str(self.pid)
+        if self._pid_file is not None:
+            self._pid_file.parent.mkdir(mode=0o700, exist_ok=True)
             with suppress(psutil.NoSuchProcess, OSError):
-                self._note.write_text(repr(psutil.Process(self.pid).create_time()))
+                self._pid_file.write_text(repr(psutil.Process(self.pid).create_time()))
 
     @property
     def tail(self) -> str:
-        """The end of its output."""
+        """The most recent output, with secrets masked."""
         return self._mask(bytes(self._tail).decode(errors="replace"))
 
     def load(self) -> Document:
-        """Wait for the file to be loaded: `loaded` with its deadline, or `unusable` with the reason."""
+        """Wait for the file to load. Return a `loaded` message with its deadline, or `unusable` with the reason."""
         try:
-            said = self.channel.receive(self._limits.load_seconds)
+            response = self.channel.receive(self._limits.load_seconds)
         except ConnectionClosed:
             self.end(now=True)
             return {"unusable": f"{self.path}: the process exited while loading it{self._last_line()}"}
-        if said is None:
+        if response is None:
             self.end()
-            return {"unusable": f"{self.path}: timed out: not loaded after {self._limits.load_seconds:g} s"}
-        return said
+            return {"unusable": f"{self.path}: loading timed out after {self._limits.load_seconds:g} s"}
+        return response
 
     def end(self, *, now: bool = False) -> None:
-        """Stop the process and everything that it started, with SIGTERM and then SIGKILL; `now` sends only SIGKILL."""
+        """Stop the process and its descendants with SIGTERM, then SIGKILL. With `now`, send only SIGKILL."""
         if self.exit_code is not None:
             return
         if not now:
             self.terminate(self._limits.grace_seconds)
         self.kill()
-        if self._note is not None:
-            self._note.unlink(missing_ok=True)
+        if self._pid_file is not None:
+            self._pid_file.unlink(missing_ok=True)
         self._output_reader.join(self._limits.grace_seconds)
 
     def interrupt(self) -> None:
-        """Send SIGTERM, and SIGKILL after the grace period, without waiting. Its caller sees the closed connection."""
+        """Send SIGTERM now and SIGKILL after the grace period, without blocking. The connection then closes."""
         self.interrupted = True
         self.signal(signal.SIGTERM)
-        late = threading.Timer(self._limits.grace_seconds, self.signal, [signal.SIGKILL])
-        late.daemon = True
-        late.start()
+        kill_timer = threading.Timer(self._limits.grace_seconds, self.signal, [signal.SIGKILL])
+        kill_timer.daemon = True
+        kill_timer.start()
 
     def exit_description(self) -> str:
-        """How the process ended, and the last line that it printed. Call `end` first."""
+        """Describe how the process exited, including its last line of output. The process must have been stopped."""
         code = self.exit_code
         assert code is not None
-        how = f"killed by signal {-code}" if code < 0 else f"exited with {code}"
+        how = f"killed by signal {-code}" if code < 0 else f"exited with code {code}"
         return f"the runner was {how}{self._last_line()}" if code < 0 else f"the runner {how}{self._last_line()}"
 
     def whereabouts(self) -> str:
-        """The file and line where its pass was when it was stopped, or an empty text."""
-        said = [line for line in self.tail.splitlines() if line.startswith(WAS_AT)]
-        return f", at {said[-1].removeprefix(WAS_AT)}" if said else ""
+        """Return ", at FILE:LINE" for where the reconcile was interrupted, or "" if unknown."""
+        locations = [line for line in self.tail.splitlines() if line.startswith(WAS_AT)]
+        return f", at {locations[-1].removeprefix(WAS_AT)}" if locations else ""
 
     def _last_line(self) -> str:
         lines = [line for line in self.tail.strip().splitlines() if line.strip() and not line.startswith(ADVERTISING)]
@@ -145,15 +150,15 @@ class Process(ChildProcess):
                 del self._tail[:-TAIL_BYTES]
 
 
-def reap(notes: Path) -> int:
-    """Stop the runners that a dead server left, and return their number. Only for the holder of the folder's lock."""
-    notes.mkdir(mode=0o700, exist_ok=True)
+def reap(pid_directory: Path) -> int:
+    """Kill runners left by a crashed server and return their count. The caller must hold the data directory lock."""
+    pid_directory.mkdir(mode=0o700, exist_ok=True)
     stopped = 0
-    for note in sorted(notes.iterdir()):
+    for pid_file in sorted(pid_directory.iterdir()):
         with suppress(psutil.Error, OSError, ValueError):
-            if psutil.Process(int(note.name)).create_time() == float(note.read_text()):
-                os.killpg(int(note.name), signal.SIGKILL)
-                log.warning("stopped a runner of an earlier server", pid=int(note.name))
+            if psutil.Process(int(pid_file.name)).create_time() == float(pid_file.read_text()):
+                os.killpg(int(pid_file.name), signal.SIGKILL)
+                log.warning("killed an orphaned runner from a previous server", pid=int(pid_file.name))
                 stopped += 1
-        note.unlink(missing_ok=True)
+        pid_file.unlink(missing_ok=True)
     return stopped

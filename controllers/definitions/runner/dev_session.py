@@ -1,4 +1,4 @@
-"""Development sessions: the passes of a definition run in its author's terminal, not in a runner process."""
+"""Development sessions, which run a definition's reconciles in its author's terminal instead of a runner."""
 
 from __future__ import annotations
 
@@ -15,68 +15,67 @@ from rmctl.controllers.definitions.sdk.context import Cancellation, Clock
 from rmctl.resources.canonical_json import Document
 
 DEADLINE_SECONDS = 86_400.0
-"""Long enough for a debugger."""
+"""Long enough to allow for pausing in a debugger."""
 CONNECT_SECONDS = 5.0
 
 
 class DevRunner:
-    """The server's end of a session, for one pass. Raises OSError or ConnectionClosed if the terminal has closed.
+    """The server's end of a session, for one reconcile. Raises OSError or ConnectionClosed if the terminal is closed.
 
-    `pid` is that of the terminal's process. The definition gets the same environment as in a runner process, and
-    `secrets` are masked in the same way.
+    `pid` is the terminal process's PID. The environment and the masking of `secrets` are the same as for a runner.
     """
 
     deadline = DEADLINE_SECONDS
 
     def __init__(self, path: Path, environment: Mapping[str, str], secrets: Iterable[str]) -> None:
-        end = socket.socket(socket.AF_UNIX)
+        connection = socket.socket(socket.AF_UNIX)
         try:
-            end.settimeout(CONNECT_SECONDS)
-            end.connect(str(path))
+            connection.settimeout(CONNECT_SECONDS)
+            connection.connect(str(path))
         except OSError:
-            end.close()
+            connection.close()
             raise
-        self.pid, _, _ = struct.unpack("3i", end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        self.channel = Channel(end, secrets=secrets)
+        self.pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        self.channel = Channel(connection, secrets=secrets)
         self.channel.send({"do": "see", "environment": dict(environment)})
 
     def exit_description(self) -> str:
-        return "the terminal that ran this pass was closed"
+        return "the terminal running this reconcile was closed"
 
     def whereabouts(self) -> str:
         return ""
 
-    def end(self, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to hurry
+    def end(self, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to kill
         self.channel.close()
 
 
 def serve(
-    end: socket.socket,
+    connection: socket.socket,
     path: Path,
     clock: Clock,
     report: Callable[[Document, Document], None],
-    see: Callable[[Mapping[str, str]], None],
+    set_environment: Callable[[Mapping[str, str]], None],
 ) -> None:
-    """Answer the requests of one connection in the author's process, loading the file anew for each.
+    """Serve one connection's requests in the author's process, reloading the file for each request.
 
-    `report` gets each request with its answer, `see` the environment for the definition.
+    `report` is called with each request and its response, and `set_environment` with the definition's environment.
     """
-    channel = Channel(end)
+    channel = Channel(connection)
 
     def ask(message: Document) -> Document:
         channel.send({"ask": message})
-        answer = channel.receive()
-        assert answer is not None
-        return answer
+        response = channel.receive()
+        assert response is not None
+        return response
 
     try:
         while (message := channel.receive()) is not None:
             if message.get("do") == "see":
-                see(message["environment"])
+                set_environment(message["environment"])
                 continue
-            answer = _execute(path, message, ask, clock)
-            report(message, answer)
-            channel.send(answer)
+            response = _execute(path, message, ask, clock)
+            report(message, response)
+            channel.send(response)
     except ConnectionClosed:
         return
     finally:

@@ -1,4 +1,4 @@
-"""Executes one request of the server on a loaded definition: a pass, the validation of specs, or its schemas."""
+"""Executes a server request against a loaded definition: a reconcile, spec validation, or a schema lookup."""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ MAX_FILES = 100
 
 
 def resolve(definition: Definition, specs: list[Any]) -> Document:
-    """Validate specs: for each its initial status, or its errors."""
+    """Validate specs, returning either the initial status or the errors for each."""
     return {"proposals": [_proposal(definition, spec) for spec in specs], "deadline": definition.deadline}
 
 
 def schema(definition: Definition) -> Document:
-    """The JSON Schemas of its models."""
+    """Return the JSON Schemas of the definition's models."""
     models = {"spec": definition.spec, "status": definition.status}
     try:
-        found = {part: model.model_json_schema(by_alias=True) for part, model in models.items() if model is not None}
+        schemas = {part: model.model_json_schema(by_alias=True) for part, model in models.items() if model is not None}
     except Exception as error:
         return {"failed": describe_with_location(error)}
-    return {"schemas": found, "description": (definition.spec.__doc__ or "").strip()}
+    return {"schemas": schemas, "description": (definition.spec.__doc__ or "").strip()}
 
 
 def _proposal(definition: Definition, document: Any) -> Document:
     try:
         spec = parse(definition.spec, document)
-    except Invalid as refused:
-        return {"errors": [asdict(error) for error in refused.errors]}
+    except Invalid as invalid:
+        return {"errors": [asdict(error) for error in invalid.errors]}
     except Exception as error:
-        return {"errors": [asdict(FieldError("spec", f"its model raised {describe_with_location(error)}"))]}
+        return {"errors": [asdict(FieldError("spec", f"the spec model raised {describe_with_location(error)}"))]}
     try:
         status = definition.first_status(spec)
         canonical(status)
@@ -63,17 +63,17 @@ def reconcile(
     *,
     set_cancel: Callable[[CancelTask], None] = lambda _: None,
 ) -> Document:
-    """One pass. `set_cancel` gets a function that cancels an async pass, to be called from any thread."""
+    """Run one reconcile. `set_cancel` is called with a thread-safe function that cancels an async reconcile."""
     try:
         resource = _resource(definition, message["resource"])
-        sources = _sources(definition, resource, clock)
-        known = {"unsettled": message["open"], "active_runs": message["runs"]}
-        ctx = Context(ask, clock, cancellation, is_async=definition.is_async, **known)
+        triggers = _sources(definition, resource, clock)
+        open_keys = {"unsettled": message["open"], "active_runs": message["runs"]}
+        ctx = Context(ask, clock, cancellation, is_async=definition.is_async, **open_keys)
         if definition.is_async:
-            given = asyncio.run(ctx.pending.run(definition.reconcile(ctx, resource), set_cancel))
+            result = asyncio.run(ctx.pending.run(definition.reconcile(ctx, resource), set_cancel))
         else:
-            given = definition.reconcile(ctx, resource)
-        return {**_result(definition, given, ctx.events), **sources}
+            result = definition.reconcile(ctx, resource)
+        return {**_result(definition, result, ctx.events), **triggers}
     except EndPass as end:
         unready = [condition_false("Ready", end.unready, bounded(str(end)))] if end.unready else []
         return {
@@ -81,10 +81,10 @@ def reconcile(
             "reason": str(end),
             "events": ctx.events,
             "conditions": _to_json(unready),
-            **sources,
+            **triggers,
         }
     except (asyncio.CancelledError, Cancelled):
-        return {"failed": "the pass was cancelled", "cancelled": True}
+        return {"failed": "the reconcile was cancelled", "cancelled": True}
     except MemoryError:
         return {"failed": "out of memory", "spent": True}
     except Exception as error:
@@ -94,29 +94,29 @@ def reconcile(
 
 
 def _sources(definition: Definition, resource: Any, clock: Clock) -> Document:
-    """The sources that wake a settled resource. Files are read before the pass, so that no change is missed."""
-    found: Document = {}
+    """Return the triggers that requeue a settled resource. Files are checked first, so that no change is missed."""
+    triggers: Document = {}
     if definition.every is not None:
-        found["every"] = definition.every
+        triggers["every"] = definition.every
     if definition.cron is not None:
-        found["at"] = next_time(definition.cron, definition.time_zone, clock.now())
+        triggers["at"] = next_time(definition.cron, definition.time_zone, clock.now())
     if definition.watch is not None:
         paths = [Path(path).absolute() for path in _paths(definition.watch(resource))]
-        found["files"] = {str(path): stamp(path) for path in paths}
-    return found
+        triggers["files"] = {str(path): stamp(path) for path in paths}
+    return triggers
 
 
-def _paths(given: Any) -> list[Any]:
-    if isinstance(given, str | bytes | Path):
-        raise TypeError(f"watch returned {type(given).__name__}: expected a list of paths")
-    paths = list(given)
+def _paths(value: Any) -> list[Any]:
+    if isinstance(value, str | bytes | Path):
+        raise TypeError(f"watch returned {type(value).__name__}: expected a list of paths")
+    paths = list(value)
     if len(paths) > MAX_FILES:
-        raise ValueError(f"watch returned {len(paths)} paths: at most {MAX_FILES}")
+        raise ValueError(f"watch returned {len(paths)} paths: the limit is {MAX_FILES}")
     return paths
 
 
 def stamp(path: Path) -> list[int] | None:
-    """Changes whenever the file does; None if there is no file."""
+    """Return a stamp that changes whenever the file does, or None if the file does not exist."""
     try:
         status = path.stat()
     except OSError:
@@ -137,28 +137,28 @@ def _resource(definition: Definition, document: Document) -> Resource[Any, Any]:
     )
 
 
-def _result(definition: Definition, given: Any, events: list[Document]) -> Document:
-    if not isinstance(given, Result):
-        name = "nothing" if given is None else type(given).__name__
+def _result(definition: Definition, result: Any, events: list[Document]) -> Document:
+    if not isinstance(result, Result):
+        name = "nothing" if result is None else type(result).__name__
         raise TypeError(f"reconcile returned {name}: expected ctx.settled(), ctx.requeue() or ctx.requeue_after()")
-    answer: Document = {
-        "after": given.after,
-        "conditions": _to_json(given.conditions),
+    response: Document = {
+        "after": result.after,
+        "conditions": _to_json(result.conditions),
         "events": events,
     }
-    if given.status is not KEEP:
-        answer["status"] = own_status(definition, given.status)
-    if given.finalizers is not None:
-        answer["finalizers"] = list(given.finalizers)
+    if result.status is not KEEP:
+        response["status"] = own_status(definition, result.status)
+    if result.finalizers is not None:
+        response["finalizers"] = list(result.finalizers)
     try:
-        status_bytes = size(answer.get("status"))
+        status_bytes = size(response.get("status"))
     except ValueError as error:
         raise ValueError(f"status: {error}") from None
     if status_bytes > MAX_STATUS:
-        raise ValueError(f"status is over its limit of {MAX_STATUS} bytes")
-    canonical(answer).encode()
-    return answer
+        raise ValueError(f"status exceeds the limit of {MAX_STATUS} bytes")
+    canonical(response).encode()
+    return response
 
 
 def _to_json(conditions: Iterable[Condition]) -> list[Document]:
-    return [one.model_dump(mode="json", by_alias=True) for one in conditions]
+    return [condition.model_dump(mode="json", by_alias=True) for condition in conditions]

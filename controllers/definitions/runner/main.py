@@ -1,4 +1,4 @@
-"""The runner process: loads one definition or workflow file, and answers the server's requests one at a time."""
+"""The runner process, which loads one definition or workflow file and serves requests one at a time."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ ENDING_SECONDS = 0.1
 
 
 class Runner:
-    """Executes requests in the main thread. Another thread exits the process when the server closes the connection."""
+    """Executes requests on the main thread. A reader thread exits the process when the server disconnects."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._inbox: queue.Queue[Document] = queue.Queue()
-        self._asking = threading.Lock()
-        self._turn = 0
-        """Counts answered requests, so that threads left over from one cannot send for the next."""
+        self._request_lock = threading.Lock()
+        self._request_number = 0
+        """Counts completed requests, so that a thread left over from one request cannot send during the next."""
         self._pid = os.getpid()
         self._cancellation = Cancellation()
         self._cancel_task: CancelTask | None = None
@@ -54,45 +54,45 @@ class Runner:
         while True:
             message = self._inbox.get()
             before = frozenset(threading.enumerate())
-            said = self._answer(loaded, message)
-            with self._asking:
-                self._turn += 1
-            busy = any(map(_still_runs, frozenset(threading.enumerate()) - before))
-            self._send({**said, "busy": True} if busy else said)
+            response = self._answer(loaded, message)
+            with self._request_lock:
+                self._request_number += 1
+            busy = any(map(_is_still_running, frozenset(threading.enumerate()) - before))
+            self._send({**response, "busy": True} if busy else response)
 
     def _answer(self, loaded: Definition | Workflow, message: Document) -> Document:
         self._cancellation = Cancellation()
         self._cancel_task = None
-        given = (message, partial(self._ask, self._turn), Threads(), self._cancellation)
+        args = (message, partial(self._ask, self._request_number), Threads(), self._cancellation)
         try:
             if isinstance(loaded, Workflow):
-                return execute(loaded, *given, set_cancel=self._set_cancel)
+                return execute(loaded, *args, set_cancel=self._set_cancel)
             if message["do"] == "resolve":
                 return resolve(loaded, message["specs"])
             if message["do"] == "schema":
                 return schema(loaded)
-            return reconcile(loaded, *given, set_cancel=self._set_cancel)
+            return reconcile(loaded, *args, set_cancel=self._set_cancel)
         except Cancelled:
-            return {"failed": "the pass was cancelled", "cancelled": True}
+            return {"failed": "the reconcile was cancelled", "cancelled": True}
 
     def _set_cancel(self, cancel: CancelTask) -> None:
         self._cancel_task = cancel
 
-    def _ask(self, turn: int, message: Document) -> Document:
-        """Send one request at a time, though a definition may have many tasks, and none after its pass has ended."""
-        with self._asking:
-            if turn != self._turn:
-                raise EndPass(0.0, "the pass is over")
+    def _ask(self, request_number: int, message: Document) -> Document:
+        """Send a request to the server. Concurrent tasks are serialized, and cannot send after the reconcile ends."""
+        with self._request_lock:
+            if request_number != self._request_number:
+                raise EndPass(0.0, "the reconcile has already finished")
             self._send({"ask": message})
             return self._inbox.get()
 
     def _send(self, message: Document) -> None:
         if os.getpid() != self._pid:
-            os._exit(0)  # a process that the definition forked must not send
+            os._exit(0)  # processes forked by the definition must not use the channel
         self._channel.send(message)
 
     def _interrupt(self, _number: int, frame: FrameType | None) -> None:
-        """On SIGTERM: cancel an async pass, interrupt a plain one by an exception."""
+        """Handle SIGTERM by cancelling an async reconcile, or by raising Cancelled in a synchronous one."""
         self._cancellation.set()
         position = locate(frame) or _locate_await()
         if position:
@@ -100,23 +100,23 @@ class Runner:
         if self._cancel_task is not None:
             self._cancel_task()
         else:
-            raise Cancelled("the pass was asked to stop")
+            raise Cancelled("the reconcile was cancelled")
 
 
-def _still_runs(thread: threading.Thread) -> bool:
-    """After a short wait, since some libraries stop their threads without joining them."""
+def _is_still_running(thread: threading.Thread) -> bool:
+    """Return True if the thread is alive after a short wait. Some libraries stop threads without joining them."""
     with suppress(AssertionError):  # raised for a thread that has not started
         thread.join(ENDING_SECONDS)
     return thread.is_alive()
 
 
 def _locate_await() -> str:
-    """The file and line where an async pass waits."""
+    """Return the file and line where an async reconcile is suspended."""
     try:
         tasks = asyncio.all_tasks()
     except RuntimeError:
         return ""
-    return next((found for task in tasks for frame in task.get_stack() if (found := locate(frame))), "")
+    return next((location for task in tasks for frame in task.get_stack() if (location := locate(frame))), "")
 
 
 def main(argv: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""Reads stored specs and statuses with models that may have changed since they were written."""
+"""Parses stored specs and statuses with models that may have changed since they were written."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ M = TypeVar("M", bound=BaseModel)
 
 
 def spec_of(definition: Definition, stored: Document, *, deleting: bool) -> Any:
-    """The stored spec without fields that the model does not have. Raises Invalid for a field that does not fit.
+    """Parse a stored spec, dropping unknown fields. Raises Invalid if a field is invalid.
 
-    If the resource is being deleted such a field is ignored too, so that the deletion can proceed.
+    If the resource is being deleted, invalid fields are also dropped so that the deletion can proceed.
     """
     known = _drop_unknown(definition.spec, stored)
     try:
@@ -31,16 +31,18 @@ def spec_of(definition: Definition, stored: Document, *, deleting: bool) -> Any:
 
 
 def status_of(definition: Definition, stored: Document, spec: Any, *, deleting: bool) -> Any:
-    """The stored status without fields that do not fit, or else the initial status."""
+    """Parse a stored status, dropping invalid fields and falling back to the initial status."""
     model = definition.status
     if model is None:
         return stored
     try:
         return model.model_validate(stored)
     except ValidationError as error:
-        wrong = {one["loc"][0] for one in error.errors() if one["loc"] and one["type"] != "missing"}
+        invalid_fields = {
+            detail["loc"][0] for detail in error.errors() if detail["loc"] and detail["type"] != "missing"
+        }
     try:
-        return model.model_validate({key: value for key, value in stored.items() if key not in wrong})
+        return model.model_validate({key: value for key, value in stored.items() if key not in invalid_fields})
     except ValidationError:
         pass
     try:
@@ -52,23 +54,23 @@ def status_of(definition: Definition, stored: Document, spec: Any, *, deleting: 
 
 
 def _drop_unknown(model: type[BaseModel], stored: Document) -> Document:
-    """The document without fields, at any depth, that the model does not have."""
+    """Return the document without the fields that the model does not define, at any depth."""
     try:
         model.model_validate(stored)
     except ValidationError as error:
-        places = [one["loc"] for one in error.errors() if one["type"] == "extra_forbidden"]
+        paths = [detail["loc"] for detail in error.errors() if detail["type"] == "extra_forbidden"]
     else:
         return stored
     known = deepcopy(stored)
-    for place in places:
-        _drop(known, place)
+    for path in paths:
+        _drop(known, path)
     return known
 
 
-def _drop(value: Any, place: Iterable[int | str]) -> None:
-    """Does nothing if the path leads through a union of models, since it does not say which one was meant."""
-    *way, last = place
-    for part in way:
+def _drop(value: Any, path: Iterable[int | str]) -> None:
+    """Remove the field at a path. Does nothing if the path crosses a union of models, where it is ambiguous."""
+    *parents, last = path
+    for part in parents:
         try:
             value = value[part]
         except (LookupError, TypeError):
@@ -78,12 +80,12 @@ def _drop(value: Any, place: Iterable[int | str]) -> None:
 
 
 def _parse_leniently(model: type[M], stored: Document) -> M:
-    """A model of the fields that fit. Others have their default, or are missing if there is none."""
-    fits: Document = {}
+    """Build a model from the valid fields only. Invalid fields get their default, or are left unset."""
+    valid: Document = {}
     for name, field in model.model_fields.items():
-        alone: dict[str, Any] = {name: (field.annotation, field)}
-        part = create_model(model.__name__, __config__=model.model_config, **alone)
-        mine = {key: stored[key] for key in (field.alias, name) if key in stored}
+        single_field: dict[str, Any] = {name: (field.annotation, field)}
+        field_model = create_model(model.__name__, __config__=model.model_config, **single_field)
+        values = {key: stored[key] for key in (field.alias, name) if key in stored}
         with suppress(ValidationError):
-            fits[field.alias or name] = getattr(part.model_validate(mine), name)
-    return model.model_construct(**fits)
+            valid[field.alias or name] = getattr(field_model.model_validate(values), name)
+    return model.model_construct(**valid)

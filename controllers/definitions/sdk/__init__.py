@@ -1,1 +1,1 @@
-"""The SDK that authors of a kind import."""
+"""The SDK for authors of custom kinds."""

@@ -1,4 +1,4 @@
-"""`ctx.workflows`: child runs of a resource, started once for each key."""
+"""`ctx.workflows`: starts a resource's child workflow runs, once per key."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from rmctl.resources.canonical_json import Document
 
 
 class NoWorkflow(Exception):
-    """The project has no file for the workflow."""
+    """The workflow is not defined in this project."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """A child run as it is stored. `result` is set once it has succeeded."""
+    """The stored state of a child run. `result` is set once the run has succeeded."""
 
     key: str
     run_id: str
@@ -31,31 +31,31 @@ class Run:
 
 
 class Workflows:
-    """`ctx.workflows`."""
+    """Starts and cancels child runs. Available as `ctx.workflows`."""
 
     def __init__(self, pending: PendingAwaits, active: Iterable[str] = ()) -> None:
         self.open = frozenset(active)
-        """Keys of runs that have not ended."""
+        """The keys of runs that have not finished."""
         self._pending = pending
 
-    def ensure(self, *, key: str, workflow: str, input: Document) -> Any:  # noqa: A002  the word for it
-        """Start a run for this key, unless there is one, and return it as a `Run`. Await it in an async `reconcile`.
+    def ensure(self, *, key: str, workflow: str, input: Document) -> Any:  # noqa: A002  public API name
+        """Start a run for this key if none exists, and return it as a `Run`. Await this in an async `reconcile`.
 
-        Using the key again with another workflow or input is an error. A failed run is not retried: use another key. An
-        interrupted run is retried, with growing pauses. The resource is reconciled when the run has ended.
+        Reusing a key with a different workflow or input is an error. A failed run is not retried, so use a new key. An
+        interrupted run is retried with exponential backoff. The resource is reconciled when the run finishes.
         """
         require_text(request_key=key, workflow=workflow)
         steps = _ensure({"workflow": "ensure", "key": key, "name": workflow, "input": input})
-        return self._pending.start(steps, f"ctx.workflows.ensure of {key}")
+        return self._pending.start(steps, f"ctx.workflows.ensure for {key}")
 
     def cancel(self, key: str, *, reason: str = "no longer needed") -> Any:
-        """Stop the run of this key, which then has failed. Await it in an async `reconcile`.
+        """Cancel the run with this key and mark it as failed. Await this in an async `reconcile`.
 
-        Does nothing if there is no such run, or if it has ended.
+        Does nothing if the run does not exist or has already finished.
         """
         require_text(request_key=key, reason=reason)
         steps = _cancel({"workflow": "cancel", "key": key, "reason": reason})
-        return self._pending.start(steps, f"ctx.workflows.cancel of {key}")
+        return self._pending.start(steps, f"ctx.workflows.cancel for {key}")
 
 
 def _cancel(message: Document) -> Generator[Step, Any, None]:
@@ -63,14 +63,14 @@ def _cancel(message: Document) -> Generator[Step, Any, None]:
 
 
 def _ensure(message: Document) -> Generator[Step, Any, Run]:
-    answer: Document = yield message
-    match answer["next"]:
+    response: Document = yield message
+    match response["next"]:
         case "mismatch":
-            raise EffectMismatch(answer["reason"])
+            raise EffectMismatch(response["reason"])
         case "over":
-            raise EndPass(answer["after"], answer["reason"])
+            raise EndPass(response["after"], response["reason"])
         case "missing":
-            raise NoWorkflow(answer["reason"])
+            raise NoWorkflow(response["reason"])
         case _:
-            fields = {name: answer[name] for name in ("run_id", "attempt", "state", "result")}
-            return Run(message["key"], error=answer.get("error") or "", **fields)
+            fields = {name: response[name] for name in ("run_id", "attempt", "state", "result")}
+            return Run(message["key"], error=response.get("error") or "", **fields)

@@ -1,4 +1,4 @@
-"""`ctx`, the first argument of `reconcile`."""
+"""The `ctx` object passed to `reconcile`."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from rmctl.resources.names import TYPE
 
 class Clock(Protocol):
     def now(self) -> float:
-        """Unix seconds."""
+        """Return the current time in Unix seconds."""
         ...
 
 
 class Cancelled(BaseException):
-    """The pass or run must stop: its deadline has passed, it was cancelled, or the server stops.
+    """The reconcile or run must stop because it timed out or was cancelled, or the server is shutting down.
 
-    It is not an Exception, so that `except Exception` does not catch it.
+    Derives from BaseException, so that `except Exception` does not catch it.
     """
 
 
 class Cancellation:
-    """Set when the pass must stop. An async `reconcile` is also cancelled."""
+    """A flag that is set when the reconcile must stop. An async `reconcile` also has its task cancelled."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
@@ -39,17 +39,17 @@ class Cancellation:
         return self._event.is_set()
 
     def wait(self, seconds: float) -> bool:
-        """Sleep, but return True at once when the pass must stop."""
+        """Sleep for `seconds`, but return True immediately on cancellation."""
         return self._event.wait(seconds)
 
     def check(self) -> None:
-        """Raises Cancelled once it is set."""
+        """Raise Cancelled if the flag is set."""
         if self.is_set():
-            raise Cancelled("the pass was asked to stop")
+            raise Cancelled("the reconcile was cancelled")
 
 
 class Context:
-    """The results, effects, child runs, conditions and events that `reconcile` can use."""
+    """Gives `reconcile` access to results, effects, child runs, conditions and events."""
 
     settled = staticmethod(results.settled)
     requeue_after = staticmethod(results.requeue_after)
@@ -77,12 +77,12 @@ class Context:
     @property
     def requeue(self) -> Callable[..., results.Result]:
         """`requeue()`: reconcile again as soon as a worker is free."""
-        return lambda *given, **named: results.requeue_after(0.0, *given, **named)
+        return lambda *args, **kwargs: results.requeue_after(0.0, *args, **kwargs)
 
     def event(self, type_: str, message: str, severity: Literal["Normal", "Warning"] = "Normal") -> None:
-        """Record an event of the resource. Types are PascalCase."""
+        """Record an event on the resource. `type_` must be PascalCase."""
         if not isinstance(type_, str) or not TYPE.fullmatch(type_):
-            raise ValueError(f"event: its type must match {TYPE.pattern}")
+            raise ValueError(f"event: the type must match {TYPE.pattern}")
         if not isinstance(message, str) or severity not in ("Normal", "Warning"):
-            raise TypeError("event: expected a message as text, and Normal or Warning")
+            raise TypeError("event: message must be a string, and severity must be Normal or Warning")
         self.events.append({"type": type_, "message": message, "severity": severity})

@@ -1,4 +1,4 @@
-"""`ctx.effects`: changes to the outside world, recorded first, applied once, and observed if the outcome is unknown."""
+"""`ctx.effects`: external changes that are recorded first, applied once, and observed if their outcome is unknown."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, 
 
 T = TypeVar("T")
 Ask = Callable[[Document], Document]
-"""Sends one request to the server, and returns its answer."""
+"""Sends a request to the server and returns the response."""
 CancelTask = Callable[[], None]
 Step = Document | Callable[[], Any]
-"""A request to the server, or a function of the author to call."""
+"""Either a request to send to the server or a user callback to call."""
 
 
 @dataclass(frozen=True)
@@ -26,9 +26,9 @@ class Finished(Generic[T]):
 
 
 class EndPass(BaseException):
-    """Ends this pass. Another one follows after so many seconds.
+    """Ends the current reconcile, and requeues the resource after `after` seconds.
 
-    `unready` is the reason of the condition `Ready` meanwhile; if it is empty, the condition does not change.
+    If `unready` is not empty, `Ready` is set to False with that reason in the meantime.
     """
 
     def __init__(self, after: float, reason: str, unready: str = "") -> None:
@@ -38,20 +38,20 @@ class EndPass(BaseException):
 
 
 class ObserveFailed(Exception):
-    """The author's `observe` raised an exception. Nothing was applied."""
+    """The `observe` callback raised an exception. Nothing was applied."""
 
 
 class EffectMismatch(Exception):
-    """The key was used before with another request."""
+    """The key was already used with a different request."""
 
 
 class NotAwaited(Exception):
-    """An async `reconcile` called `ensure` or `step` without `await`; nothing was done."""
+    """An async `reconcile` called `ensure` or `step` without `await`, so the call had no effect."""
 
 
 @dataclass(frozen=True)
 class Effect:
-    """The outcome of an effect. `ref` is the provider's id for what it made."""
+    """The outcome of an effect. `ref` is the provider's ID for the object that it created."""
 
     key: str
     state: Literal["applied", "rejected"]
@@ -64,11 +64,11 @@ class Effect:
 
 
 class Effects:
-    """`ctx.effects`."""
+    """Applies effects. Available as `ctx.effects`."""
 
     def __init__(self, pending: PendingAwaits, unsettled: Iterable[str] = ()) -> None:
         self.open = frozenset(unsettled)
-        """Keys of effects without a final result, which `ensure` finds out."""
+        """The keys of effects that have no final result yet. Call `ensure` to resolve them."""
         self._pending = pending
 
     def ensure(
@@ -80,56 +80,58 @@ class Effects:
         observe: Callable[[], Any],
         apply: Callable[[], Any],
     ) -> Any:
-        """Apply an effect, unless that was done before, and return it as an `Effect`. Await it in an async `reconcile`.
+        """Apply an effect if it has not been applied yet, and return an `Effect`. Await this in an async `reconcile`.
 
-        `key` identifies the effect; using it again with another request is an error. `apply` makes the change, and
-        returns Applied, Rejected, Deferred or Unknown; a text or None means Applied. `observe` finds out whether the
-        change was made, and returns Applied or a text, Absent or None, or Unknown. A pass applies one effect. A second
-        one, or one without a final result, ends the pass, and the next pass continues.
+        `key` identifies the effect, and reusing it with a different request is an error. `apply` makes the change and
+        returns Applied, Rejected, Deferred or Unknown; a string or None means Applied. `observe` checks whether the
+        change was made and returns Applied (or a string), Absent (or None), or Unknown.
+
+        Each reconcile applies at most one effect. A second effect, or an effect with no final result, ends the
+        reconcile, and the next reconcile continues from there.
         """
         require_text(effect_key=key, kind=kind)
         if not isinstance(request, dict):
             raise TypeError(f"effects.ensure: request: expected a dict, got {type(request).__name__}")
         steps = _steps(key, {"key": key, "kind": kind, "request": request}, observe, apply)
-        return self._pending.start(steps, f"ctx.effects.ensure of {key}")
+        return self._pending.start(steps, f"ctx.effects.ensure for {key}")
 
 
-def require_text(**given: Any) -> None:
-    """Raises TypeError for a value that is not a text."""
-    for name, value in given.items():
+def require_text(**arguments: Any) -> None:
+    """Raise TypeError if any argument is not a string."""
+    for name, value in arguments.items():
         if not isinstance(value, str):
-            raise TypeError(f"{name.replace('_', ' ')}: expected text, got {type(value).__name__}")
+            raise TypeError(f"{name.replace('_', ' ')}: expected a string, got {type(value).__name__}")
 
 
 def _steps(
     key: str, effect: Document, observe: Callable[[], Any], apply: Callable[[], Any]
 ) -> Generator[Step, Any, Effect]:
-    answer: Document = yield {"effect": "reserve", **effect}
+    response: Document = yield {"effect": "reserve", **effect}
     while True:
-        match answer["next"]:
+        match response["next"]:
             case "observe":
                 try:
-                    seen = _parse_observed((yield observe))
+                    observed = _parse_observed((yield observe))
                 except Exception as error:
                     yield {"effect": "unobserved", "key": key, "error": describe_with_location(error)}
                     raise ObserveFailed(f"{key}: {describe(error)}") from error
-                answer = yield {"effect": "observed", "key": key, **_to_json(seen)}
+                response = yield {"effect": "observed", "key": key, **_to_json(observed)}
             case "apply":
                 try:
-                    given = _parse_applied((yield apply))
-                except Exception as error:  # an exception does not tell whether the change was made
-                    given = Unknown(describe(error))
-                answer = yield {"effect": "answered", "key": key, **_to_json(given)}
+                    applied = _parse_applied((yield apply))
+                except Exception as error:  # the change may or may not have been made
+                    applied = Unknown(describe(error))
+                response = yield {"effect": "answered", "key": key, **_to_json(applied)}
             case "over":
-                raise EndPass(answer["after"], answer["reason"], answer["unready"])
+                raise EndPass(response["after"], response["reason"], response["unready"])
             case "mismatch":
-                raise EffectMismatch(answer["reason"])
+                raise EffectMismatch(response["reason"])
             case _:
-                return Effect(key, answer["state"], answer.get("ref") or "", answer.get("error") or "")
+                return Effect(key, response["state"], response.get("ref") or "", response.get("error") or "")
 
 
 class PendingAwaits:
-    """Runs the steps behind a method of `ctx`: at once for a plain function, when awaited for an async one."""
+    """Runs the steps of a `ctx` method: immediately in synchronous code, or when awaited in async code."""
 
     def __init__(self, ask: Ask, *, is_async: bool) -> None:
         self._ask = ask
@@ -137,17 +139,17 @@ class PendingAwaits:
         self._started: list[tuple[Coroutine[Any, Any, Any], str]] = []
 
     def start(self, steps: Generator[Step, Any, Any], call: str) -> Any:
-        """The result of the steps, or a coroutine for it. `call` names them in the error for a missing await."""
+        """Return the steps' result, or a coroutine in async code. `call` labels the error for a missing await."""
         if not self._is_async:
             return run_steps(steps, self._ask)
         coroutine = run_steps_async(steps, self._ask)
         line = locate(inspect.currentframe())
-        self._started.append((coroutine, f"{call} was not awaited{line and f' ({line})'}: write await before it"))
+        self._started.append((coroutine, f"{call} was not awaited{line and f' ({line})'}: add await before the call"))
         return coroutine
 
-    async def run(self, given: Coroutine[Any, Any, T], set_cancel: Callable[[CancelTask], None]) -> T:
-        """Run an author's coroutine. Raises NotAwaited if it ends before the coroutines of its `ctx` do."""
-        task = asyncio.ensure_future(given)
+    async def run(self, coroutine: Coroutine[Any, Any, T], set_cancel: Callable[[CancelTask], None]) -> T:
+        """Run a user coroutine. Raises NotAwaited if it finishes before the `ctx` calls that it started."""
+        task = asyncio.ensure_future(coroutine)
         loop = asyncio.get_running_loop()
 
         def cancel() -> None:
@@ -165,12 +167,14 @@ class PendingAwaits:
         return value
 
     def _find_unawaited(self, *states: str) -> str:
-        """The error for the first coroutine in one of these states, or an empty text. Closes those that never ran."""
-        found = [(one, error) for one, error in self._started if inspect.getcoroutinestate(one) in states]
-        for coroutine, _ in found:
+        """Return the error for the first coroutine in one of these states, or "". Closes any that never started."""
+        unawaited = [
+            (coroutine, error) for coroutine, error in self._started if inspect.getcoroutinestate(coroutine) in states
+        ]
+        for coroutine, _ in unawaited:
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()
-        return found[0][1] if found else ""
+        return unawaited[0][1] if unawaited else ""
 
 
 def run_steps(steps: Generator[Step, Any, T], ask: Ask) -> T:
@@ -180,7 +184,7 @@ def run_steps(steps: Generator[Step, Any, T], ask: Ask) -> T:
             value = ask(step) if isinstance(step, dict) else step()
             if inspect.iscoroutine(value):
                 value.close()
-                raise TypeError("an async function needs an async reconcile: write async def reconcile")
+                raise TypeError("an async callback requires an async reconcile: use async def reconcile")
         except Exception as error:
             step = _next(steps, None, error)
         else:
@@ -222,7 +226,7 @@ def _parse_observed(value: Any) -> Applied | Absent | Unknown:
             return Applied(value)
         case _:
             raise TypeError(
-                f"observe returned {type(value).__name__}: expected Applied, Absent, Unknown, a text or None"
+                f"observe returned {type(value).__name__}: expected Applied, Absent, Unknown, a string or None"
             )
 
 
@@ -236,8 +240,8 @@ def _parse_applied(value: Any) -> Applied | Rejected | Deferred | Unknown:
             return Unknown(f"apply returned {type(value).__name__}: expected Applied, Rejected, Deferred or Unknown")
 
 
-def _to_json(answer: Applied | Absent | Rejected | Deferred | Unknown) -> Document:
-    match answer:
+def _to_json(result: Applied | Absent | Rejected | Deferred | Unknown) -> Document:
+    match result:
         case Applied(ref=ref):
             return {"state": "applied", "ref": ref}
         case Absent():

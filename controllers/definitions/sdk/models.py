@@ -1,4 +1,4 @@
-"""Definitions of custom kinds: the decorator, the base classes of their models, and the resource that a pass gets."""
+"""The `resource_manager` decorator, the spec and status base classes, and the resource passed to `reconcile`."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ T = TypeVar("T")
 
 
 class Spec(Frozen):
-    """Base class for the spec of a kind. Fields are camelCase in manifests; unknown ones are refused."""
+    """Base class for a kind's spec. Fields are camelCase in manifests, and unknown fields are rejected."""
 
 
 class Status(Frozen):
-    """Base class for the status of a kind: what `reconcile` last observed."""
+    """Base class for a kind's status, which records what `reconcile` last observed."""
 
-    model_config = ConfigDict(ser_json_inf_nan="constants")  # NaN is then refused, and not stored as null
+    model_config = ConfigDict(ser_json_inf_nan="constants")  # rejects NaN instead of storing it as null
 
 
 @dataclass(frozen=True)
 class Metadata:
-    """The metadata of a resource. Times are unix seconds."""
+    """A resource's metadata. Times are in Unix seconds."""
 
     uid: str
     kind: str
@@ -53,7 +53,7 @@ class Metadata:
 
 @dataclass(frozen=True)
 class Resource(Generic[S, T]):
-    """A resource as it was when the pass started."""
+    """A snapshot of a resource at the start of the reconcile."""
 
     metadata: Metadata
     spec: S
@@ -66,13 +66,13 @@ class Resource(Generic[S, T]):
 
     @property
     def deleting(self) -> bool:
-        """Whether deletion was requested: clean up, then return a result without your finalizer."""
+        """Whether deletion was requested. If so, clean up and then return a result without your finalizer."""
         return self.metadata.deletion_timestamp is not None
 
 
 @dataclass(frozen=True)
 class Definition:
-    """The definition that a file exports."""
+    """A custom kind, as exported by its definition file."""
 
     name: str
     spec: type[BaseModel]
@@ -90,7 +90,7 @@ class Definition:
         return inspect.iscoroutinefunction(self.reconcile)
 
     def first_status(self, spec: Any) -> Document:
-        """The status of a new resource, as JSON."""
+        """Return a new resource's initial status as JSON."""
         if self.initial_status is not None:
             return own_status(self, self.initial_status(spec))
         return {} if self.status is None else own_status(self, self.status())
@@ -108,17 +108,19 @@ def resource_manager(
     time_zone: str = "UTC",
     watch: Callable[[Any], Iterable[Any]] | None = None,
 ) -> Callable[[Callable[..., Result | Any]], Definition]:
-    """Make a definition of a function `reconcile(ctx, resource)`, async or plain.
+    """Define a custom kind from a sync or async function `reconcile(ctx, resource)`.
 
-    `deadline` is the time limit of a pass in seconds. A settled resource is reconciled again after about `every`
-    seconds; at the times of `cron`, five fields read in `time_zone`; and when a file changes whose path
-    `watch(resource)` returns. Raises ValueError for invalid arguments.
+    `deadline` is the reconcile timeout in seconds. A settled resource is reconciled again about every `every` seconds,
+    on the five-field `cron` schedule (in `time_zone`), and whenever a file returned by `watch(resource)` changes.
+    Raises ValueError for invalid arguments.
     """
     if not isinstance(name, str) or not KIND.fullmatch(name):
         raise ValueError(f'name "{name}": must match {KIND.pattern}')
-    for word, model in (("spec", spec), ("status", status)):
-        if not (model is None and word == "status") and not (isinstance(model, type) and issubclass(model, BaseModel)):
-            raise ValueError(f"{word}: expected a class made from rmctl.{word.title()}, got {model!r:.80}")
+    for argument, model in (("spec", spec), ("status", status)):
+        if not (model is None and argument == "status") and not (
+            isinstance(model, type) and issubclass(model, BaseModel)
+        ):
+            raise ValueError(f"{argument}: expected a subclass of rmctl.{argument.title()}, got {model!r:.80}")
     if status is not None:
         _check_status(status, begins=initial_status is None)
     if not _number(deadline) or not 0 < deadline <= MAX_DEADLINE_SECONDS:
@@ -126,39 +128,39 @@ def resource_manager(
             f"deadline: must be > 0 seconds and at most {MAX_DEADLINE_SECONDS}; use a workflow for longer work"
         )
     if every is not None and (not _number(every) or not every >= 1):
-        raise ValueError("every: must be >= 1 seconds")
-    for word, adapter, value in (("time_zone", ZONES, time_zone), ("cron", CRONS, cron)):
+        raise ValueError("every: must be at least 1 second")
+    for argument, adapter, value in (("time_zone", ZONES, time_zone), ("cron", CRONS, cron)):
         try:
             adapter.validate_python(value)
         except ValidationError as error:
-            raise ValueError(f"{word}: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
+            raise ValueError(f"{argument}: {error.errors()[0]['msg'].removeprefix('Value error, ')}") from None
     return lambda reconcile: Definition(
-        name, spec, status, _checked(reconcile), initial_status, deadline, every, cron, time_zone, watch
+        name, spec, status, _validate_reconcile(reconcile), initial_status, deadline, every, cron, time_zone, watch
     )
 
 
 def _check_status(model: type[BaseModel], *, begins: bool) -> None:
-    """Raises ValueError for reserved fields, and for required ones if the status `begins` empty."""
+    """Raise ValueError if the model has reserved fields, or has required fields but `starts_empty`."""
     _check_reserved(info.alias or name for name, info in model.model_fields.items())
-    needed = [info.alias or name for name, info in model.model_fields.items() if info.is_required()]
-    if begins and needed:
+    required = [info.alias or name for name, info in model.model_fields.items() if info.is_required()]
+    if begins and required:
         raise ValueError(
-            f"status.{needed[0]}: expected a default, or an initial_status: a new resource has no status yet"
+            f"status.{required[0]}: needs a default or an initial_status, because a new resource has no status yet"
         )
 
 
 def _check_reserved(names: Iterable[str]) -> None:
-    taken = next((name for name in names if name in RESERVED), None)
-    if taken is not None:
-        raise ValueError(f"status.{taken} is reserved: the runtime sets it")
+    reserved = next((name for name in names if name in RESERVED), None)
+    if reserved is not None:
+        raise ValueError(f"status.{reserved} is reserved: the runtime sets it")
 
 
 def _number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _checked(reconcile: Callable[..., Any]) -> Callable[..., Any]:
-    """Raises ValueError if it cannot be called with a context and a resource, or cannot return a result."""
+def _validate_reconcile(reconcile: Callable[..., Any]) -> Callable[..., Any]:
+    """Raise ValueError unless `reconcile` accepts a context and a resource and can return a result."""
     if not callable(reconcile) or isinstance(reconcile, type):
         raise ValueError("reconcile: expected a function of (ctx, resource)")
     if inspect.isgeneratorfunction(reconcile) or inspect.isasyncgenfunction(reconcile):
@@ -170,20 +172,20 @@ def _checked(reconcile: Callable[..., Any]) -> Callable[..., Any]:
     return reconcile
 
 
-def own_status(definition: Definition, given: Any) -> Document:
-    """A status as JSON. Raises ValueError for an unexpected type, and for reserved fields."""
-    found = _as_json(definition, given)
-    _check_reserved(found)
-    return found
+def own_status(definition: Definition, status: Any) -> Document:
+    """Serialize a status to JSON. Raises ValueError for an unexpected type or a reserved field."""
+    document = _as_json(definition, status)
+    _check_reserved(document)
+    return document
 
 
-def _as_json(definition: Definition, given: Any) -> Document:
-    if given is None:
+def _as_json(definition: Definition, status: Any) -> Document:
+    if status is None:
         return {}
-    if isinstance(given, Mapping):
-        given = dict(given) if definition.status is None else definition.status.model_validate(dict(given))
-    if isinstance(given, BaseModel):
-        return given.model_dump(mode="json", by_alias=True, exclude_none=True)
-    if isinstance(given, dict):
-        return given
-    raise ValueError(f"status: expected the definition's model or a mapping, got {type(given).__name__}")
+    if isinstance(status, Mapping):
+        status = dict(status) if definition.status is None else definition.status.model_validate(dict(status))
+    if isinstance(status, BaseModel):
+        return status.model_dump(mode="json", by_alias=True, exclude_none=True)
+    if isinstance(status, dict):
+        return status
+    raise ValueError(f"status: expected the definition's model or a mapping, got {type(status).__name__}")

@@ -12,7 +12,7 @@ Truth = Literal["True", "False", "Unknown"]
 
 
 class Keep:
-    """The default for `status`: do not change it."""
+    """The sentinel default for `status`, which leaves the status unchanged."""
 
     def __repr__(self) -> str:
         return "KEEP"
@@ -23,8 +23,10 @@ KEEP = Keep()
 
 @dataclass(frozen=True)
 class Result:
-    """`after` is the time until the next pass in seconds; None means settled. `finalizers` of None do not change; a
-    `status` of None becomes empty.
+    """The result of a reconcile.
+
+    `after` is the requeue delay in seconds, or None if the resource is settled. If `finalizers` is None they are left
+    unchanged, whereas a `status` of None clears the status.
     """
 
     after: float | None = None
@@ -36,7 +38,7 @@ class Result:
 def settled(
     status: Any = KEEP, *, conditions: Sequence[Condition] = (), finalizers: Sequence[str] | None = None
 ) -> Result:
-    """Wait for the next change."""
+    """Do not reconcile again until something changes."""
     return Result(None, status, _conditions(conditions), _finalizers(finalizers))
 
 
@@ -47,24 +49,24 @@ def requeue_after(
     conditions: Sequence[Condition] = (),
     finalizers: Sequence[str] | None = None,
 ) -> Result:
-    """Reconcile again after so many seconds, or at the next change. Raises ValueError for a negative number."""
+    """Reconcile again after `seconds`, or sooner on a change. Raises ValueError if `seconds` is negative."""
     if not isinstance(seconds, int | float) or not 0 <= seconds < float("inf"):
         raise ValueError(f"requeue_after: expected seconds >= 0, got {seconds}")
     return Result(float(seconds), status, _conditions(conditions), _finalizers(finalizers))
 
 
-def _conditions(given: Any) -> tuple[Condition, ...]:
-    if not isinstance(given, list | tuple) or not all(isinstance(one, Condition) for one in given):
-        raise TypeError("conditions: expected a list made with condition_true, condition_false and condition_unknown")
-    return tuple(given)
+def _conditions(conditions: Any) -> tuple[Condition, ...]:
+    if not isinstance(conditions, list | tuple) or not all(isinstance(item, Condition) for item in conditions):
+        raise TypeError("conditions: expected a list of condition_true, condition_false or condition_unknown values")
+    return tuple(conditions)
 
 
-def _finalizers(given: Any) -> tuple[str, ...] | None:
-    if given is None:
+def _finalizers(finalizers: Any) -> tuple[str, ...] | None:
+    if finalizers is None:
         return None
-    if isinstance(given, str) or not all(isinstance(one, str) for one in given):
-        raise TypeError("finalizers: expected a list of texts")
-    return tuple(given)
+    if isinstance(finalizers, str) or not all(isinstance(name, str) for name in finalizers):
+        raise TypeError("finalizers: expected a list of strings")
+    return tuple(finalizers)
 
 
 def condition_true(type_: str, reason: str, message: str = "") -> Condition:

@@ -1,4 +1,4 @@
-"""Workflows: one file each, executed step by step, with the result of each step recorded."""
+"""Workflows, which are defined one per file and run step by step, recording each step's result."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from rmctl.resources.validation import Invalid, parse
 DEADLINE_SECONDS = 3600.0
 MAX_NAME = 512
 MAX_RESULT = 4 * 1024 * 1024
-"""Bytes of JSON, for a step and for a run."""
+"""The limit on the JSON-encoded result of a step or a run."""
 
 
 class StepFailed(Exception):
-    """The step raised an exception earlier in this run, and is not retried."""
+    """The step raised an exception earlier in this run and will not be retried."""
 
 
 @dataclass(frozen=True)
 class Workflow:
-    """The workflow that a file exports."""
+    """A workflow, as exported by its file."""
 
     name: str
     input: type[BaseModel] | None
@@ -44,10 +44,10 @@ class Workflow:
 def workflow(
     name: str,
     *,
-    input: type[BaseModel] | None = None,  # noqa: A002  the word for it
+    input: type[BaseModel] | None = None,  # noqa: A002  public API name
     deadline: float = DEADLINE_SECONDS,
 ) -> Callable[[Callable[..., Any]], Workflow]:
-    """Make a workflow of a function `run(ctx, input)`, async or plain. `deadline` limits each process, in seconds."""
+    """Define a workflow from a sync or async `run(ctx, input)`. `deadline` is the per-process timeout in seconds."""
     if not KIND.fullmatch(name):
         raise ValueError(f'name "{name}": must match {KIND.pattern}')
     if not deadline > 0:
@@ -56,7 +56,7 @@ def workflow(
 
 
 class WorkflowContext:
-    """`ctx`, the first argument of a workflow."""
+    """The `ctx` object passed to a workflow."""
 
     def __init__(self, ask: Ask, clock: Clock, cancellation: Cancellation, *, is_async: bool) -> None:
         self.clock = clock
@@ -64,19 +64,19 @@ class WorkflowContext:
         self.pending = PendingAwaits(ask, is_async=is_async)
         self._names: set[str] = set()
         self.waits: EndPass | None = None
-        """Set once the run must wait for a person, even if its code catches the exception."""
+        """Set when the run must wait for an operator, so that it suspends even if its code catches the exception."""
 
     def step(self, name: str, call: Callable[[], Any], *, manual: bool = False) -> Any:
-        """Call a function once in this run, and return its result, which is recorded. Await it in an async workflow.
+        """Call a function once per run, then record and return its result. Await this in an async workflow.
 
-        Each step of a run needs its own name. If the process dies during a step, the step is called again; with
-        `manual` the run waits instead, until a person says whether the step was done.
+        Step names must be unique within a run. If the process dies during a step, the step is retried. With `manual`,
+        the run instead waits for an operator to confirm whether the step completed.
         """
-        return self._start(self._run_step(self._reserve_name(name), call, manual=manual), f"ctx.step of {name}")
+        return self._start(self._run_step(self._reserve_name(name), call, manual=manual), f"ctx.step for {name}")
 
     def checkpoint(self, name: str) -> Any:
-        """Wait until a person resumes the run, and return the value that the person gave."""
-        return self._start(self._run_checkpoint(self._reserve_name(name)), f"ctx.checkpoint of {name}")
+        """Wait for an operator to resume the run, and return the value that they provide."""
+        return self._start(self._run_checkpoint(self._reserve_name(name)), f"ctx.checkpoint for {name}")
 
     def _start(self, steps: Generator[Step, Any, Any], call: str) -> Any:
         if self.waits is not None:
@@ -85,42 +85,42 @@ class WorkflowContext:
         return self.pending.start(steps, call)
 
     def _reserve_name(self, name: Any) -> str:
-        """Raises TypeError, ValueError."""
+        """Validate and reserve a step name. Raises TypeError or ValueError."""
         if not isinstance(name, str):
-            raise TypeError(f"the name of a step: expected text, got {type(name).__name__}")
+            raise TypeError(f"step name: expected a string, got {type(name).__name__}")
         if not 0 < len(name) <= MAX_NAME or not all(map(_printable, name)):
-            raise ValueError(f"the name of a step: expected 1 to {MAX_NAME} characters without control characters")
+            raise ValueError(f"step name: expected 1 to {MAX_NAME} characters without control characters")
         if name in self._names:
-            raise ValueError(f'step "{name}": the name is already used in this run: each step needs its own')
+            raise ValueError(f'step "{name}": duplicate name: step names must be unique within a run')
         self._names.add(name)
         return name
 
     def _run_step(self, name: str, call: Callable[[], Any], *, manual: bool) -> Generator[Step, Any, Any]:
-        answer: Document = yield {"step": "begin", "name": name, "manual": manual}
-        if answer["next"] != "run":
-            return self._read_record(name, answer)
+        response: Document = yield {"step": "begin", "name": name, "manual": manual}
+        if response["next"] != "run":
+            return self._read_record(name, response)
         try:
             value = yield call
             _check(value)
         except Exception as error:
-            self.cancellation.check()  # a step that was interrupted has not failed
+            self.cancellation.check()  # an interrupted step must not be recorded as failed
             yield {"step": "end", "name": name, "error": describe(error)}
             raise
         yield {"step": "end", "name": name, "result": value}
         return value
 
     def _run_checkpoint(self, name: str) -> Generator[Step, Any, Any]:
-        answer: Document = yield {"step": "checkpoint", "name": name}
-        return self._read_record(name, answer)
+        response: Document = yield {"step": "checkpoint", "name": name}
+        return self._read_record(name, response)
 
-    def _read_record(self, name: str, answer: Document) -> Any:
-        match answer["next"]:
+    def _read_record(self, name: str, response: Document) -> Any:
+        match response["next"]:
             case "done":
-                return answer["result"]
+                return response["result"]
             case "failed":
-                raise StepFailed(f"{name}: {answer['error']}")
+                raise StepFailed(f"{name}: {response['error']}")
             case _:
-                self.waits = EndPass(0.0, f"waits for {name}")
+                self.waits = EndPass(0.0, f"waiting for {name}")
                 raise self.waits
 
 
@@ -129,11 +129,11 @@ def _printable(character: str) -> bool:
 
 
 def _check(value: Any) -> None:
-    """Raises ValueError for a result that is not JSON, or too large."""
-    if (found := size(value)) > MAX_RESULT:
-        raise ValueError(f"a result of {found} bytes: at most {MAX_RESULT}")
+    """Raise ValueError if a result is not JSON-serializable or is too large."""
+    if (result_bytes := size(value)) > MAX_RESULT:
+        raise ValueError(f"the result is {result_bytes} bytes, but the limit is {MAX_RESULT}")
     if depth(value) > MAX_DEPTH:
-        raise ValueError(f"a result that is nested deeper than {MAX_DEPTH}")
+        raise ValueError(f"the result is nested more than {MAX_DEPTH} levels deep")
 
 
 def execute(
@@ -145,32 +145,34 @@ def execute(
     *,
     set_cancel: Callable[[CancelTask], None] = lambda _: None,
 ) -> Document:
-    """Execute a run in this process, to its end or to where it waits."""
+    """Execute a run in this process until it finishes or has to wait."""
     ctx = WorkflowContext(ask, clock, cancellation, is_async=workflow.is_async)
-    said = _execute(workflow, ctx, message, set_cancel)
-    return said if ctx.waits is None or "cancelled" in said else {"waits": str(ctx.waits)}
+    response = _execute(workflow, ctx, message, set_cancel)
+    return response if ctx.waits is None or "cancelled" in response else {"waits": str(ctx.waits)}
 
 
 def _execute(
     workflow: Workflow, ctx: WorkflowContext, message: Document, set_cancel: Callable[[CancelTask], None]
 ) -> Document:
     try:
-        given = message["input"] if workflow.input is None else parse(workflow.input, message["input"], path="input")
+        run_input = (
+            message["input"] if workflow.input is None else parse(workflow.input, message["input"], path="input")
+        )
         if workflow.is_async:
-            result = asyncio.run(ctx.pending.run(workflow.run(ctx, given), set_cancel))
+            result = asyncio.run(ctx.pending.run(workflow.run(ctx, run_input), set_cancel))
         else:
-            result = workflow.run(ctx, given)
+            result = workflow.run(ctx, run_input)
         if isinstance(result, BaseModel):
             result = result.model_dump(mode="json", by_alias=True)
         _check(result)
     except (asyncio.CancelledError, Cancelled) as error:
         return {"cancelled": True} if ctx.cancellation.is_set() else {"failed": describe_with_location(error)}
-    except Invalid as refused:
-        return {"failed": bounded(str(refused))}
+    except Invalid as invalid:
+        return {"failed": bounded(str(invalid))}
     except SystemExit as error:
         return {"failed": f"the workflow called sys.exit({error.code})"}
     except MemoryError as error:
         return {"failed": describe_with_location(error), "spent": True}
-    except BaseException as error:  # another process would raise it again
+    except BaseException as error:  # retrying in a new process would only raise it again
         return {"failed": describe_with_location(error)}
     return {"result": result}

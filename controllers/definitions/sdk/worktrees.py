@@ -1,4 +1,4 @@
-"""Child runs of a resource, one at a time, each in its own git worktree if there is a clone."""
+"""Runs a resource's child runs one at a time, each in its own git worktree if a clone is configured."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from rmctl.resources.model import Frozen
 from rmctl.resources.records.effect import CANCELLED, Rejected
 
 KINDS = {"worktree": "git-worktree", "worktree-removal": "git-worktree-removal"}
-"""Kinds of effects, by the prefix of their keys."""
+"""Maps an effect key's prefix to its effect kind."""
 MAKE, REMOVE = KINDS
 WAIT_SECONDS = 30.0
 MOST_SECONDS = 300.0
-"""The longest pause between two attempts to make or remove a worktree."""
+"""The maximum backoff between attempts to create or remove a worktree."""
 
 
 def _clone(value: str) -> str:
     path = PurePath(value)
     if not path.is_absolute() or not path.name or ".." in path.parts or not value.isprintable():
-        raise ValueError("expected the absolute path of a clone, without ..")
+        raise ValueError("expected an absolute path to a clone, with no .. components")
     return str(path)
 
 
@@ -42,7 +42,7 @@ Clone = Annotated[str, Field(max_length=512), AfterValidator(_clone)]
 
 
 class Place(NamedTuple):
-    """The folder of a worktree, and the login to fetch its commits. Each `number` of a resource has one place."""
+    """A worktree's location and the credentials for fetching into it. Each resource has one per `number`."""
 
     clone: str
     name: str
@@ -56,7 +56,7 @@ class Place(NamedTuple):
 
 
 class Claim(Frozen):
-    """A worktree that the resource must remove, stored from before it is made until it is removed."""
+    """A worktree that the resource must remove. It is recorded before creation and retained until removal."""
 
     number: int
     """The worktree's number within the resource."""
@@ -71,7 +71,7 @@ class Claim(Frozen):
 
 
 class Asked(Frozen):
-    """A requested run. If it has a worktree, its input holds the path as `worktree`."""
+    """A requested run. If it uses a worktree, the path is in its input as `worktree`."""
 
     key: str
     """The key that identifies the run."""
@@ -82,7 +82,7 @@ class Asked(Frozen):
 
 
 class Occupied(Status):
-    """Base class for a status used with `begun`. The resource has a finalizer exactly while `worktree` is set."""
+    """Base class for a status used with `begun`. The resource has a finalizer if and only if `worktree` is set."""
 
     run: Asked | None = None
     """The current workflow run, recorded before it starts. It continues if the spec changes."""
@@ -97,7 +97,7 @@ class Occupied(Status):
         return self.worktree is not None and self.worktree.run == self.run.key
 
     def strays(self, place: Place | None) -> bool:
-        """Whether its worktree is not at `place`, and no run uses it."""
+        """Return True if the worktree is not at `place` and is not in use by a run."""
         path = None if place is None else place.path
         return self.worktree is not None and self.worktree.path != path and not self.has_begun
 
@@ -107,7 +107,7 @@ S = TypeVar("S", bound=Occupied)
 
 @dataclass(frozen=True)
 class Begun(Generic[S]):
-    """A run that has started. `status.run` is None once it has ended."""
+    """A run that has started. `status.run` is None once it has finished."""
 
     status: S
     run: Run
@@ -115,9 +115,9 @@ class Begun(Generic[S]):
 
 @dataclass(frozen=True)
 class Later(Generic[S]):
-    """The run or removal must wait, for the reason in `words`; `reason` is set if there is a problem.
+    """The run or removal has to wait. `words` explains why, and `reason` is set if there is a problem.
 
-    Return the status with `later`, which reconciles again after so many seconds.
+    Pass this to `later`, which stores the status and requeues the resource after `after` seconds.
     """
 
     status: S
@@ -127,28 +127,28 @@ class Later(Generic[S]):
 
 
 async def begun(ctx: Context, status: S, asked: Asked, place: Place | None, sha: str) -> Begun[S] | Later[S]:
-    """Start a run in a worktree of the commit, once the previous run has ended. Raises NoWorkflow."""
-    before = status.run
-    if before is not None and status.has_begun:
-        if before.key == asked.key:
-            return await _find_run(ctx, status, before)
-        if await is_active(ctx, before):
-            return Later(status, f"waiting for {before.key} to end", WAIT_SECONDS)
-        return Later(status.model_copy(update={"run": None}), f"{before.key} has ended")
-    if place is not None and before != asked:
+    """Start a run in a worktree at `sha`, once the previous run has finished. Raises NoWorkflow."""
+    previous = status.run
+    if previous is not None and status.has_begun:
+        if previous.key == asked.key:
+            return await _find_run(ctx, status, previous)
+        if await is_active(ctx, previous):
+            return Later(status, f"waiting for {previous.key} to finish", WAIT_SECONDS)
+        return Later(status.model_copy(update={"run": None}), f"{previous.key} has finished")
+    if place is not None and previous != asked:
         problem = await asyncio.to_thread(git_worktrees.clone_problem, place.clone)
         if problem:
             return Later(status, f"{place.clone} is not a usable clone: {problem}", MOST_SECONDS, "Unusable")
-    if before != asked:
+    if previous != asked:
         claim = status.worktree
         if place is not None and claim is None:
             claim = Claim(number=place.number, clone=place.clone, path=place.path)
         return Later(status.model_copy(update={"run": asked, "worktree": claim}), f"starting {asked.workflow}")
     if place is None or status.worktree is None:
         return Later(status.model_copy(update={"run": None}), "its worktree was removed")
-    claim, words = await _make(ctx, status.worktree, asked.key, sha, place)
-    after = _pause(claim) if words else 0.0
-    return Later(status.model_copy(update={"worktree": claim}), words, after, "NoWorktree" if words else "")
+    claim, error = await _make(ctx, status.worktree, asked.key, sha, place)
+    after = _backoff_seconds(claim) if error else 0.0
+    return Later(status.model_copy(update={"worktree": claim}), error, after, "NoWorktree" if error else "")
 
 
 async def _find_run(ctx: Context, status: S, asked: Asked) -> Begun[S]:
@@ -166,23 +166,25 @@ async def is_active(ctx: Context, asked: Asked) -> bool:
 
 
 async def vacated(ctx: Context, status: S) -> Later[S]:
-    """Remove the worktree once its run has ended. `words` are empty if there was none to remove."""
+    """Remove the worktree once its run has finished. The result's `words` is empty if there was no worktree."""
     claim = status.worktree
     if claim is None:
         return Later(status, "")
     if status.run is not None and status.has_begun and await is_active(ctx, status.run):
-        return Later(status, f"waiting for {status.run.key} to end", WAIT_SECONDS)
+        return Later(status, f"waiting for {status.run.key} to finish", WAIT_SECONDS)
     key = f"{REMOVE}:{claim.number}:{claim.tries}"
     await _settle_others(ctx, claim, keep=key)
-    lost = await asyncio.to_thread(git_worktrees.clone_problem, claim.clone)
-    done = await _ensure(ctx, claim, key, partial(git_worktrees.remove, claim.clone, claim.path))
-    if not done.applied:
+    clone_problem = await asyncio.to_thread(git_worktrees.clone_problem, claim.clone)
+    effect = await _ensure(ctx, claim, key, partial(git_worktrees.remove, claim.clone, claim.path))
+    if not effect.applied:
         claim = claim.model_copy(update={"tries": claim.tries + 1})
-        return Later(status.model_copy(update={"worktree": claim}), done.error, _pause(claim), "CannotRemove")
-    left = status.model_copy(update={"run": None, "worktree": None})
-    if lost:
-        return Later(left, f"{claim.clone}: {lost}; its worktree counts as removed", reason="CloneGone")
-    return Later(left, f"{claim.path} was removed")
+        return Later(
+            status.model_copy(update={"worktree": claim}), effect.error, _backoff_seconds(claim), "CannotRemove"
+        )
+    cleared = status.model_copy(update={"run": None, "worktree": None})
+    if clone_problem:
+        return Later(cleared, f"{claim.clone}: {clone_problem}; treating its worktree as removed", reason="CloneGone")
+    return Later(cleared, f"{claim.path} was removed")
 
 
 def later(resource: Resource[Any, S], finalizer: str, given: Later[S], *conditions: Condition) -> Result:
@@ -192,46 +194,46 @@ def later(resource: Resource[Any, S], finalizer: str, given: Later[S], *conditio
 
 
 def kept(resource: Resource[Any, S], finalizer: str, status: S) -> list[str]:
-    """The finalizers of the resource, with this one exactly while it has a worktree."""
+    """Return the resource's finalizers, including `finalizer` only if the resource has a worktree."""
     others = [name for name in resource.metadata.finalizers if name != finalizer]
     return others if status.worktree is None else [*others, finalizer]
 
 
 async def _make(ctx: Context, claim: Claim, run: str, sha: str, place: Place) -> tuple[Claim, str]:
-    """The updated claim, and why the worktree could not be made, which is empty if it was."""
+    """Create the worktree. Return the updated claim and an error message, which is empty on success."""
     key = f"{MAKE}:{claim.number}:{claim.tries}:{sha}:{run}"
     await _settle_others(ctx, claim, keep=key)
-    make = partial(git_worktrees.make, claim.clone, claim.path, sha, ref=place.ref, login=place.login)
-    done = await _ensure(ctx, claim, key, make)
-    if done.applied:
+    create = partial(git_worktrees.make, claim.clone, claim.path, sha, ref=place.ref, login=place.login)
+    effect = await _ensure(ctx, claim, key, create)
+    if effect.applied:
         return claim.model_copy(update={"run": run, "tries": 0}), ""
-    return claim.model_copy(update={"tries": claim.tries + 1}), done.error
+    return claim.model_copy(update={"tries": claim.tries + 1}), effect.error
 
 
 async def _settle_others(ctx: Context, claim: Claim, *, keep: str) -> None:
-    """Find out the result of open effects, except of the one to `keep`; those not applied yet are cancelled."""
+    """Resolve all open effects except `keep`, cancelling those that have not been applied yet."""
     for key in sorted(ctx.effects.open):
         if key != keep and key.startswith((f"{MAKE}:{claim.number}:", f"{REMOVE}:{claim.number}:")):
-            await _ensure(ctx, claim, key, lambda: Rejected("cancelled: it is not needed", CANCELLED))
+            await _ensure(ctx, claim, key, lambda: Rejected("cancelled: no longer needed", CANCELLED))
 
 
 async def _ensure(ctx: Context, claim: Claim, key: str, apply: Callable[[], Any]) -> Effect:
-    """Its request depends only on the claim and the key, so that open effects can be requested again."""
-    action, _, _, *more = key.split(":", 4)
+    """Ensure a worktree effect. The request depends only on the claim and key, so an open effect can be repeated."""
+    action, _, _, *rest = key.split(":", 4)
     if action == MAKE:
-        commit = {"headSha": more[0]}
-        observe: Callable[[], Any] = partial(git_worktrees.observe, claim.clone, claim.path, more[0])
+        commit = {"headSha": rest[0]}
+        observe: Callable[[], Any] = partial(git_worktrees.observe, claim.clone, claim.path, rest[0])
     else:
         commit, observe = {}, partial(git_worktrees.observe_removal, claim.clone, claim.path)
-    made: Effect = await ctx.effects.ensure(
+    effect: Effect = await ctx.effects.ensure(
         key=key,
         kind=KINDS[action],
         request={"clone": claim.clone, "path": claim.path, **commit},
         observe=lambda: asyncio.to_thread(observe),
         apply=lambda: asyncio.to_thread(apply),
     )
-    return made
+    return effect
 
 
-def _pause(claim: Claim) -> float:
+def _backoff_seconds(claim: Claim) -> float:
     return float(min(2.0 ** min(claim.tries, 10), MOST_SECONDS))

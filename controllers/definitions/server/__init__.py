@@ -1,1 +1,1 @@
-"""The server's side of custom kinds."""
+"""Server-side support for custom kinds."""

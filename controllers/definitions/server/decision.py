@@ -1,4 +1,4 @@
-"""Turns the result of a pass, as a runner sends it, into a decision that the runtime can commit."""
+"""Converts a runner's reconcile result into a decision that the runtime can commit."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ReportedEvent(Frozen):
 
 
 class Answer(Frozen):
-    """The last message of a pass. Without a status the stored one stays."""
+    """A runner's final message for a reconcile. If `status` is absent, the stored status is unchanged."""
 
     after: Annotated[Number, Field(ge=0)] | None = None
     status: dict[str, Any] | None = None
@@ -53,51 +53,51 @@ class Answer(Frozen):
     files: Annotated[dict[str, tuple[int, int, int] | None], Field(max_length=MAX_FILES)] = Field(default_factory=dict)
 
 
-def read_answer(said: Document) -> Answer:
-    """Raises ProtocolError."""
+def read_answer(message: Document) -> Answer:
+    """Parse and validate a runner's response. Raises ProtocolError."""
     try:
-        answer = Answer.model_validate(said)
+        response = Answer.model_validate(message)
     except ValidationError as error:
         first = error.errors()[0]
-        raise ProtocolError(f"the result's {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
-    _check(answer)
-    return answer
+        raise ProtocolError(f"invalid result field {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
+    _check(response)
+    return response
 
 
 def decision_of(
-    resource: Resource[Any, Any], answer: Answer, *, again: bool, run: RunRecord | None, now: float, random: Draws
+    resource: Resource[Any, Any], response: Answer, *, again: bool, run: RunRecord | None, now: float, random: Draws
 ) -> Decision:
-    """`again` asks for another pass even if this one was settled."""
-    own = resource.status.own if answer.status is None else answer.status
-    merged = merge_conditions(resource, tuple(map(_shorten, answer.conditions)))
-    after = answer.after
+    """Build the decision for a response. `again` forces a requeue even if the resource settled."""
+    own = resource.status.own if response.status is None else response.status
+    merged = merge_conditions(resource, tuple(map(_shorten, response.conditions)))
+    after = response.after
     if after is None:
-        after = 0.0 if again else _next_poll(answer, now, random)
+        after = 0.0 if again else _next_poll(response, now, random)
     return Decision(
         status_of(own, conditions=merged, workflow_run=_summarize(run) or resource.status.workflow_run),
-        finalizers=answer.finalizers,
-        events=tuple(Event(one.type, one.message, one.severity) for one in answer.events),  # type: ignore[arg-type]
+        finalizers=response.finalizers,
+        events=tuple(Event(event.type, event.message, event.severity) for event in response.events),  # type: ignore[arg-type]
         requeue_after=None if after is None else min(after, LONGEST_SECONDS),
     )
 
 
-def explain_blocked_deletion(resource: Resource[Any, Any], decision: Decision, forgotten: Sequence[str]) -> Decision:
-    """Adds the commands that unblock a deletion which only waits for effects of unknown outcome.
+def explain_blocked_deletion(resource: Resource[Any, Any], decision: Decision, abandoned: Sequence[str]) -> Decision:
+    """If a deletion is blocked only by effects with unknown outcomes, report the commands that unblock it.
 
-    `forgotten` are the keys of such effects that the definition does not ask for.
+    `abandoned` lists the keys of such effects that the definition no longer requests.
     """
-    kept = resource.finalizers if decision.finalizers is None else decision.finalizers
-    blocked = resource.deleting and not set(kept) - {EFFECTS_FINALIZER}
-    if not forgotten or not blocked or not isinstance(decision.status, DefinedStatus):
+    finalizers = resource.finalizers if decision.finalizers is None else decision.finalizers
+    blocked = resource.deleting and not set(finalizers) - {EFFECTS_FINALIZER}
+    if not abandoned or not blocked or not isinstance(decision.status, DefinedStatus):
         return decision
-    key, more = forgotten[0], f" (and of {len(forgotten) - 1} more)" if len(forgotten) > 1 else ""
+    key, more = abandoned[0], f" (and {len(abandoned) - 1} more)" if len(abandoned) > 1 else ""
     name = f"{resource.ref.kind}/{resource.key}"
-    words = deletion.progress(
+    message = deletion.progress(
         f"the outcome of effect {key}{more} is unknown: "
-        f"rmctl effects resolve {quote(f'{resource.uid}:{key}')} --adopt REF --reason WHY if it happened, "
-        f"else rmctl delete {quote(name)} --force --reason WHY"
+        f"run rmctl effects resolve {quote(f'{resource.uid}:{key}')} --adopt REF --reason WHY if it happened, "
+        f"otherwise rmctl delete {quote(name)} --force --reason WHY"
     )
-    new = (condition("Ready", False, "Deleting", words), condition("Stalled", True, "EffectUnknown", words))
+    new = (condition("Ready", False, "Deleting", message), condition("Stalled", True, "EffectUnknown", message))
     status = decision.status.model_copy(update={"conditions": merge_conditions(resource, new)})
     return replace(decision, status=status)
 
@@ -108,16 +108,16 @@ def _summarize(run: RunRecord | None) -> WorkflowRun | None:
     return WorkflowRun(request_id=run.key, run_id=run.run_id, state=run.state, attempt=run.attempt)
 
 
-def _next_poll(answer: Answer, now: float, random: Draws) -> float | None:
-    """Seconds until a settled resource is reconciled again without a change, from `every` and `cron`."""
-    times = [] if answer.every is None else [answer.every * random.uniform(*JITTER)]
-    if answer.at is not None:
-        times.append(max(answer.at - now, 0.0))
+def _next_poll(response: Answer, now: float, random: Draws) -> float | None:
+    """Return the seconds until a settled resource's next periodic reconcile, based on `every` and `cron`."""
+    times = [] if response.every is None else [response.every * random.uniform(*JITTER)]
+    if response.at is not None:
+        times.append(max(response.at - now, 0.0))
     return min(times, default=None)
 
 
 def stalled(resource: Resource[Any, Any], reason: str, message: str, *, after: float) -> Decision:
-    """For a resource whose definition is missing or cannot be loaded."""
+    """Return the decision for a resource whose definition is missing or cannot be loaded."""
     new = (condition("Ready", False, reason, message), condition("Stalled", True, reason, message))
     run = resource.status.workflow_run
     return Decision(
@@ -127,13 +127,13 @@ def stalled(resource: Resource[Any, Any], reason: str, message: str, *, after: f
 
 
 def merge_conditions(resource: Resource[Any, Any], new: tuple[Condition, ...]) -> tuple[Condition, ...]:
-    """The new conditions, and the old ones of other types, which are unknown if they describe an older generation."""
-    replaced = {one.type for one in new}
-    old = [one for one in resource.status.conditions if one.type not in replaced and one.type != "Stalled"]
-    kept = tuple(one if one.observed_generation == resource.generation else _outdated(one) for one in old)
-    merged = (*new, *kept)
+    """Merge new conditions with the existing ones. Existing conditions from an older generation become Unknown."""
+    replaced = {entry.type for entry in new}
+    old = [entry for entry in resource.status.conditions if entry.type not in replaced and entry.type != "Stalled"]
+    retained = tuple(entry if entry.observed_generation == resource.generation else _outdated(entry) for entry in old)
+    merged = (*new, *retained)
     if conditions.find(merged, "Ready") is None:
-        return (condition("Ready", None, "NotReported", "the definition did not report it"), *merged)
+        return (condition("Ready", None, "NotReported", "the definition did not report this condition"), *merged)
     return merged
 
 
@@ -145,25 +145,27 @@ def _outdated(old: Condition) -> Condition:
     return condition(old.type, None, "NotReported", f"was {old.status} for generation {old.observed_generation}")
 
 
-def _check(answer: Answer) -> None:
-    for name in (*(one.type for one in answer.conditions), *(answer.finalizers or ())):
+def _check(response: Answer) -> None:
+    for name in (*(entry.type for entry in response.conditions), *(response.finalizers or ())):
         if not TYPE.fullmatch(name):
             raise ProtocolError(f'"{name[:80]}": types and finalizers must match {TYPE.pattern}')
-    sentence = next((one for one in answer.conditions if one.reason and not TYPE.fullmatch(one.reason)), None)
-    if sentence is not None:
-        words = f'condition {sentence.type}: the reason "{sentence.reason[:80]}" must be one word in PascalCase'
-        raise ProtocolError(f"{words}; put the rest into the message")
-    for one in answer.events:
-        if not TYPE.fullmatch(one.type) or len(one.message.encode()) > MAX_EVENT:
+    malformed = next(
+        (entry for entry in response.conditions if entry.reason and not TYPE.fullmatch(entry.reason)), None
+    )
+    if malformed is not None:
+        problem = f'condition {malformed.type}: the reason "{malformed.reason[:80]}" must be one word in PascalCase'
+        raise ProtocolError(f"{problem}; put any details in the message")
+    for event in response.events:
+        if not TYPE.fullmatch(event.type) or len(event.message.encode()) > MAX_EVENT:
             raise ProtocolError(
-                f'event "{one.type[:80]}": types must match {TYPE.pattern}, messages have at most 64 KiB'
+                f'event "{event.type[:80]}": the type must match {TYPE.pattern}, and the message is limited to 64 KiB'
             )
-    if len(answer.conditions) > MAX_CONDITIONS:
-        raise ProtocolError(f"at most {MAX_CONDITIONS} conditions")
-    if len(answer.events) > MAX_EVENTS:
-        raise ProtocolError(f"at most {MAX_EVENTS} events in a pass")
-    if len(set(answer.finalizers or ())) != len(answer.finalizers or ()):
+    if len(response.conditions) > MAX_CONDITIONS:
+        raise ProtocolError(f"too many conditions: the limit is {MAX_CONDITIONS}")
+    if len(response.events) > MAX_EVENTS:
+        raise ProtocolError(f"too many events: the limit is {MAX_EVENTS} per reconcile")
+    if len(set(response.finalizers or ())) != len(response.finalizers or ()):
         raise ProtocolError("the same finalizer appears twice")
-    reserved = [name for name in (answer.status or {}) if name in (*RESERVED, *DefinedStatus.model_fields)]
+    reserved = [name for name in (response.status or {}) if name in (*RESERVED, *DefinedStatus.model_fields)]
     if reserved:
         raise ProtocolError(f"status.{reserved[0]} is reserved: the runtime sets it")

@@ -1,4 +1,4 @@
-"""Answers the requests of a pass for effects and child runs, from the store."""
+"""Handles a reconcile's requests for effects and child runs, using the store."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ PROVIDER = "definition"
 MAX_KEY = 512
 HELD_SECONDS = 30.0
 LONGEST_PAUSE_SECONDS = 60.0
-"""Between two attempts at a child run, or two observations of an effect that stays indeterminate."""
+"""Applies to retrying a child run, and to re-observing an effect that remains indeterminate."""
 
 
 class ProtocolError(ExpectedFailure):
-    """A runner sent a message that the protocol does not allow."""
+    """A runner sent a message that violates the protocol."""
 
 
 class EffectBroker:
-    """Keeps the effects and child runs of one pass on record, for the runner that carries them out.
+    """Records one reconcile's effects and child runs on behalf of the runner that executes them.
 
-    Every write checks that the pass still holds its key, so that a runner whose claim has expired changes nothing. The
-    claims of effects never leave this process.
+    Every write checks that the reconcile still holds its queue claim, so a runner with an expired claim cannot change
+    anything. Effect claims are never sent to the runner.
     """
 
     def __init__(
@@ -57,47 +57,50 @@ class EffectBroker:
         self._lease = lease
         self._has_workflow = has_workflow
         self.run: RunRecord | None = None
-        """The child run that the pass requested last."""
+        """The child run most recently requested by the reconcile."""
         self.asked: set[str] = set()
-        """Keys of the effects that the pass requested."""
+        """The keys of the effects that the reconcile requested."""
         self._open: dict[str, EffectClaim] = {}
         self.made = False
-        """Whether this pass applied an effect; then another pass follows."""
+        """Whether this reconcile applied an effect, in which case the resource is requeued."""
 
     def answer(self, ask: Document) -> Document:
-        """Raises ClaimLost, ProtocolError."""
+        """Handle one request from the runner. Raises ClaimLost or ProtocolError."""
         match ask:
             case {"effect": "reserve", "key": str() as key, "kind": str() as kind, "request": request}:
                 self.asked.add(key)
-                wrong = _find_problem(key, kind, request)
-                if wrong:
-                    return {"next": "mismatch", "reason": wrong}
+                problem = _find_problem(key, kind, request)
+                if problem:
+                    return {"next": "mismatch", "reason": problem}
                 return self._store.write(lambda tx: self._reserve(tx, Effect(kind, key, PROVIDER, request)))
             case {"effect": ("observed" | "unobserved" | "answered") as step, "key": str() as key} if key in self._open:
                 return self._store.write(lambda tx: self._record_result(tx, step, self._open[key], ask))
-            case {"workflow": "ensure", "key": str() as key, "name": str() as name, "input": asked}:
-                wrong = _find_problem(key, name, asked)
-                if wrong:
-                    return {"next": "mismatch", "reason": wrong}
+            case {"workflow": "ensure", "key": str() as key, "name": str() as name, "input": run_input}:
+                problem = _find_problem(key, name, run_input)
+                if problem:
+                    return {"next": "mismatch", "reason": problem}
                 if not self._has_workflow(name, self._resource.project):
-                    return {"next": "missing", "reason": f'no workflow {name} in project "{self._resource.project}"'}
-                return self._store.write(lambda tx: self._ensure_run(tx, RunRequest(key, name, asked)))
+                    return {
+                        "next": "missing",
+                        "reason": f'workflow {name} not found in project "{self._resource.project}"',
+                    }
+                return self._store.write(lambda tx: self._ensure_run(tx, RunRequest(key, name, run_input)))
             case {"workflow": "cancel", "key": str() as key, "reason": str() as reason}:
                 return self._store.write(lambda tx: self._cancel_run(tx, key, reason))
             case _:
                 raise ProtocolError("the definition process sent an invalid request")
 
     def release_unanswered(self) -> None:
-        """Release the claims of effects without a result; the next pass that asks for one observes it first."""
+        """Release the claims on effects that have no result. The next reconcile to request one observes it first."""
         for claim in self._open.values():
             self._store.write(partial(effects.release, claim=claim, delay=0.0))
         self._open.clear()
 
     def _reserve(self, tx: Tx, effect: Effect) -> Document:
         queue.check_claim(tx, self._claim)
-        found = effects.find(tx, self._resource.uid, effect.key)
-        if (found is None or not found.final) and (refusal := self._refuse(tx, found)):
-            return refusal
+        existing = effects.find(tx, self._resource.uid, effect.key)
+        if (existing is None or not existing.final) and (deferral := self._refuse(tx, existing)):
+            return deferral
         try:
             record = effects.record(tx, self._resource, effect)
         except EffectMismatch as mismatch:
@@ -112,7 +115,7 @@ class EffectBroker:
         queue.check_claim(tx, self._claim)
         last = workflow_runs.find(tx, self._resource.uid, request.key)
         if last is not None and last.state == "interrupted" and (wait := _retry_time(last) - tx.now) > 0:
-            return _end_pass(wait, f"attempt {last.attempt} of {request.workflow} was interrupted: {last.error}")
+            return _end_reconcile(wait, f"attempt {last.attempt} of {request.workflow} was interrupted: {last.error}")
         try:
             run = workflow_runs.ensure(tx, self._resource, request)
         except EffectMismatch as mismatch:
@@ -134,27 +137,27 @@ class EffectBroker:
             workflow_runs.cancel(tx, run, reason)
         return {"next": "done"}
 
-    def _refuse(self, tx: Tx, found: EffectRecord | None) -> Document | None:
-        """The message that ends the pass if it may not apply this effect at present."""
+    def _refuse(self, tx: Tx, existing: EffectRecord | None) -> Document | None:
+        """Return a message that ends the reconcile if the effect cannot be applied now, or else None."""
         hold = pauses.find_hold(tx)
         if hold is not None:
-            return _end_pass(HELD_SECONDS, f"effects are on hold: {hold.reason}")
+            return _end_reconcile(HELD_SECONDS, f"effects are paused: {hold.reason}")
         if self.made:
-            return _end_pass(0.0, "each pass applies one effect; the next pass continues")
-        return _defer(found, tx.now) if found is not None and _due_time(found) > tx.now else None
+            return _end_reconcile(0.0, "only one effect is applied per reconcile; continuing in the next one")
+        return _defer(existing, tx.now) if existing is not None and _due_time(existing) > tx.now else None
 
-    def _record_result(self, tx: Tx, step: str, claim: EffectClaim, said: Document) -> Document:
+    def _record_result(self, tx: Tx, step: str, claim: EffectClaim, request: Document) -> Document:
         queue.check_claim(tx, self._claim)
         if step == "unobserved":
-            unsure = effects.answer(tx, claim, Unknown(f"observe failed: {said.get('error')}"))
-            self._open.pop(unsure.key, None)
-            words = f"{unsure.words}: {shortened(str(said.get('error')))}"
-            events.add(tx, unsure.owner, unsure.uid, Event("EffectObserveFailed", words, "Warning"))
-            return {"next": "done", "state": unsure.state}
-        answer = _parse_result(said, observed=step == "observed")
-        if isinstance(answer, Absent):
+            record = effects.answer(tx, claim, Unknown(f"observe failed: {request.get('error')}"))
+            self._open.pop(record.key, None)
+            summary = f"{record.words}: {shortened(str(request.get('error')))}"
+            events.add(tx, record.owner, record.uid, Event("EffectObserveFailed", summary, "Warning"))
+            return {"next": "done", "state": record.state}
+        result = _parse_result(request, observed=step == "observed")
+        if isinstance(result, Absent):
             return {"next": "apply"}
-        stored = effects.answer(tx, claim, answer)
+        stored = effects.answer(tx, claim, result)
         self._open.pop(stored.key, None)
         event = _describe_event(stored, recovered=step == "observed")
         if event is not None:
@@ -172,14 +175,14 @@ def _find_problem(key: str, kind: str, request: Any) -> str | None:
     if not isinstance(request, dict):
         return f"request: expected an object, got {spelled(request)}"
     if len(canonical(request).encode()) > 1024 * 1024:
-        return "request: at most 1 MiB"
+        return "request: must be at most 1 MiB"
     if depth(request) > MAX_DEPTH:
-        return f"request: nested deeper than {MAX_DEPTH}"
+        return f"request: nested more than {MAX_DEPTH} levels deep"
     return None
 
 
-def _parse_result(said: Document, *, observed: bool) -> Applied | Absent | Rejected | Deferred | Unknown:
-    match said:
+def _parse_result(message: Document, *, observed: bool) -> Applied | Absent | Rejected | Deferred | Unknown:
+    match message:
         case {"state": "applied", "ref": str() as ref}:
             return Applied(ref)
         case {"state": "absent"} if observed:
@@ -195,19 +198,19 @@ def _parse_result(said: Document, *, observed: bool) -> Applied | Absent | Rejec
 
 
 def _retry_time(last: RunRecord) -> float:
-    """Retry the first interruption at once, and later ones with growing pauses, up to a minute."""
+    """Return when to retry: immediately after the first interruption, then with backoff of up to a minute."""
     if last.attempt == 1:
         return 0.0
     return (last.completed_at or 0.0) + exponential_delay(last.attempt - 1, 1.0, LONGEST_PAUSE_SECONDS)
 
 
-def _due_time(found: EffectRecord) -> float:
-    """An effect of unknown outcome is observed at once, then with growing pauses, up to a minute."""
-    if found.state != "indeterminate":
-        return found.available_at
-    if found.attempts < 2 or found.started_at is None:
+def _due_time(record: EffectRecord) -> float:
+    """Return when an effect is due. An indeterminate one is observed immediately, then with backoff of up to 60 s."""
+    if record.state != "indeterminate":
+        return record.available_at
+    if record.attempts < 2 or record.started_at is None:
         return 0.0
-    return found.started_at + exponential_delay(found.attempts, 1.0, LONGEST_PAUSE_SECONDS)
+    return record.started_at + exponential_delay(record.attempts, 1.0, LONGEST_PAUSE_SECONDS)
 
 
 def _final_result(record: EffectRecord) -> Document:
@@ -215,12 +218,12 @@ def _final_result(record: EffectRecord) -> Document:
 
 
 def _defer(record: EffectRecord, now: float) -> Document:
-    """Ends the pass until the effect is due. The resource is not ready meanwhile."""
+    """End the reconcile until the effect is due. The resource is not ready in the meantime."""
     unready = "EffectUnknown" if record.state == "indeterminate" else "EffectDeferred"
-    return _end_pass(max(_due_time(record) - now, 0.0), f"{record.words}: {record.error or 'deferred'}", unready)
+    return _end_reconcile(max(_due_time(record) - now, 0.0), f"{record.words}: {record.error or 'deferred'}", unready)
 
 
-def _end_pass(after: float, reason: str, unready: str = "") -> Document:
+def _end_reconcile(after: float, reason: str, unready: str = "") -> Document:
     return {"next": "over", "after": after, "reason": reason, "unready": unready}
 
 

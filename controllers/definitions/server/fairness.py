@@ -24,7 +24,7 @@ MAX_LATE_KEYS = 1000
 class RunnerQuota:
     """Decides which ready keys may be claimed next.
 
-    No kind gets all runners. Reconciles that exceed LONG_SECONDS move to as many extra runners as there are `workers`,
+    No kind can occupy all runners. Reconciles that exceed LONG_SECONDS move to a set of up to `workers` extra runners,
     and no longer count against other kinds. Late keys, which missed their last deadline, share half the workers.
     """
 
@@ -87,8 +87,8 @@ class RunnerQuota:
         if excess <= 0:
             return decision
         message = (
-            f"{MAX_IMMEDIATE_REQUEUES} passes in a row each requested the next one at once, so further passes are "
-            "delayed: check that reconcile settles, and that the keys of its effects stay the same"
+            f"{MAX_IMMEDIATE_REQUEUES} consecutive reconciles requeued immediately, so further reconciles are being "
+            "delayed: check that reconcile eventually settles and that its effect keys are stable"
         )
         warning = (Event("ReconcileSpinning", message, "Warning"),) if excess == 1 else ()
         return replace(decision, requeue_after=self._backoff(excess), events=(*decision.events, *warning))
@@ -97,7 +97,7 @@ class RunnerQuota:
         return [claim.ref for claim in (*self._running.copy(), *waiting)]
 
     def _skip(self, active: list[Ref]) -> Skip:
-        """The kinds that have used up their quota, and the late keys if they have used up theirs."""
+        """Return what to skip: the kinds that are at their quota, and the late keys if they are at theirs."""
         counts, slow_kinds = _count_kinds(active), {ref.kind for ref in self.long_running()}
         kinds = {kind for kind, count in counts.items() if count >= self._max_per_kind}
         if sum(counts[kind] for kind in slow_kinds) >= self._workers:

@@ -1,4 +1,4 @@
-"""Runs custom kinds and workflows for one server: their files, runner processes and passes."""
+"""Hosts a server's custom kinds and workflows: their files, runner processes and reconciles."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from rmctl.store.store import Store
 
 
 class DefinitionHost:
-    """Everything that a server needs for custom kinds, started and stopped as one.
+    """Owns the components that run custom kinds, and starts and stops them together.
 
-    Only the holder of the data folder's lock may call `start`, which stops the runners that an earlier server left.
+    The caller of `start` must hold the data directory lock, because it kills runners left by a previous server.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class DefinitionHost:
         engine: str = "store",
         runs: int = WORKERS,
     ) -> None:
-        """`engine` executes new child runs, `runs` at once. Each engine finishes the runs that it has started."""
+        """New child runs use `engine`, with up to `runs` running concurrently. Existing runs stay on their engine."""
         self._store = store
         self._folders = folders
         self._running = False
@@ -51,8 +51,10 @@ class DefinitionHost:
             engines.append(DbosEngine(store, environment, self._notes.with_name(WORKFLOW_FILE), limits, self._notes))
         files = folders.workflows()
         self.engines = {
-            one.name: RunScheduler(store, environment, files, one, new=one.name == engine, workers=runs)
-            for one in engines
+            candidate.name: RunScheduler(
+                store, environment, files, candidate, new=candidate.name == engine, workers=runs
+            )
+            for candidate in engines
         }
         self.engine = self.engines[engine]
         self.passes = DefinitionPasses(
@@ -61,7 +63,7 @@ class DefinitionHost:
         self._watch = FileWatch(store, environment, folders, self.passes.watched)
 
     def start(self) -> None:
-        """Does nothing if it is already running."""
+        """Start all components. Does nothing if already running."""
         if self._running:
             return
         self._running = True
@@ -75,25 +77,25 @@ class DefinitionHost:
         registry.SEEKERS.append(self.definitions.refresh)
         registry.PLACES.append(self._folders.places)
         self.passes.start()
-        for one in self.engines.values():
-            one.start()
+        for scheduler in self.engines.values():
+            scheduler.start()
         self._watch.start()
 
     def lend(self, ref: Ref, file: Path, socket: Path) -> None:
-        """Run the passes of a kind in a project in the terminal behind a socket, until that closes.
+        """Route a kind's reconciles in a project to the development session at `socket`, until it closes.
 
-        Raises Undefined, and NotLent if another file defines the kind, or another terminal runs its passes.
+        Raises Undefined, or DevSessionRejected if another file defines the kind or it already has a session.
         """
         path = self.definitions.find(ref).path
         if file.resolve() != path.resolve():
             raise NotLent(
                 f'{ref.kind} in project "{ref.project}" is defined by {path}, not by {file}',
-                "run the command in the folder of that file, or name another project with -p",
+                "run the command from that file's directory, or select another project with -p",
             )
         self._pool.dev_sessions.lend(ref.project, path, socket)
 
     def stop(self) -> None:
-        """Does nothing if it is not running."""
+        """Stop all components. Does nothing if not running."""
         if not self._running:
             return
         self._running = False
@@ -101,6 +103,6 @@ class DefinitionHost:
         registry.PLACES.remove(self._folders.places)
         registry.SHADOWED.clear()
         self._watch.stop()
-        for one in self.engines.values():
-            one.stop()
+        for scheduler in self.engines.values():
+            scheduler.stop()
         self.passes.stop()
