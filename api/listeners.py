@@ -26,7 +26,7 @@ class Listener(NamedTuple):
 
 
 def listener(text: str) -> Listener:
-    """Parse `HOST:PORT`, `https://HOST:PORT` or `tls://HOST:PORT`. Raises AddressRefused."""
+    """Parse `HOST:PORT`, `https://HOST:PORT` or `tls://HOST:PORT`. Raises InvalidListenAddress."""
     tls, rest = False, text
     for prefix in (*SECURE, *PLAIN):
         if text.startswith(prefix):

@@ -1,10 +1,10 @@
-"""The names with which definitions of custom kinds and workflows are written."""
+"""The public API for writing custom kinds and workflows."""
 
 from __future__ import annotations
 
 from rmctl.resources.version import VERSION
 
-TYPE_CHECKING = False  # every job's shim loads this package, and no typing
+TYPE_CHECKING = False  # avoids importing typing, since every job's shim loads this package
 
 if TYPE_CHECKING:
     from typing import Any
@@ -55,7 +55,7 @@ __all__ = [
     "resource_manager",
     "workflow",
 ]
-_HOMES = {
+_EXPORTS_BY_MODULE = {
     "rmctl.controllers.definitions.sdk.child_runs": ("NoWorkflow", "Run"),
     "rmctl.controllers.definitions.sdk.workflows": ("StepFailed", "Workflow", "WorkflowContext", "workflow"),
     "rmctl.controllers.definitions.sdk.context": ("Cancelled", "Context"),
@@ -81,10 +81,10 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import an exported name on first use, so that the command line starts fast."""
+    """Import exported names lazily, to keep CLI startup fast."""
     from importlib import import_module
 
-    for home, names in _HOMES.items():
+    for module, names in _EXPORTS_BY_MODULE.items():
         if name in names:
-            return getattr(import_module(home), name)
+            return getattr(import_module(module), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

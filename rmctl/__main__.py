@@ -1,4 +1,4 @@
-"""`python -m rmctl`, the same as the command."""
+"""The entry point for `python -m rmctl`."""
 
 import sys
 

@@ -1,6 +1,6 @@
 """The GitHub client for definitions.
 
-It needs an extra: `pip install '.[github]'` in a checkout, or `pip install 'rmctl-fleet[github] @ git+URL'`.
+Requires an extra: `pip install '.[github]'` in a checkout, or `pip install 'rmctl-fleet[github] @ git+URL'`.
 """
 
 from rmctl.controllers.providers.github import (

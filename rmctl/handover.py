@@ -1,4 +1,4 @@
-"""Hands the output of a job over to another instance of it, without a gap and without a repeat.
+"""Hands a job's output over to its replacement instance, with no gaps or duplicates.
 
 from rmctl.handover import Handover
 
@@ -18,7 +18,7 @@ import socket
 import sys
 import time
 
-TYPE_CHECKING = False  # jobs load this module, and no typing
+TYPE_CHECKING = False  # avoids importing typing in every job that loads this module
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,74 +29,74 @@ __all__ = ["Handover"]
 
 
 class Handover:
-    """The connection of a job to its agent. One thread of the job uses it: the one that puts out.
+    """A job's connection to its agent. Use it only from the thread that produces the output.
 
-    `path` is the socket, which the agent names in RM_JOB_SOCKET. Without one the job runs on its own: `start` and
-    `checkpoint` return at once.
+    `path` is the agent's socket, and defaults to RM_JOB_SOCKET. If there is none, the job runs standalone, and `start`
+    and `checkpoint` return immediately.
     """
 
     def __init__(self, path: str | None = None) -> None:
         self._path = os.environ.get("RM_JOB_SOCKET", "") if path is None else path
         self._socket: socket.socket | None = None
-        self._rest = b""
+        self._buffer = b""
         self._retry_at = 0.0
         self._paused: dict[str, Any] | None = None
 
     def start(self, payload: str = "") -> str | None:
-        """Wait until this instance may put out. Returns the position to start at, or None to start at the beginning.
+        """Block until this instance may produce output. Return the position to resume at, or None for the beginning.
 
-        Prepare everything before: another instance may be putting out until now. `payload` is a text for that one, of
-        at most 64 KiB.
+        Finish all initialization before calling this, because the previous instance stops producing output here.
+        `payload` is a string of up to 64 KiB that is passed to that instance.
         """
         position = None
         while self._path:
             line = self._wait()
             match line["type"]:
                 case "start":
-                    self._answer({"type": "started"})
+                    self._send({"type": "started"})
                     break
                 case "takeOver":
-                    self._answer({"type": "ready", "payload": payload})
+                    self._send({"type": "ready", "payload": payload})
                 case "apply":
                     position = str(line["position"])
-                    self._answer({"type": "applied"})
+                    self._send({"type": "applied"})
                 case "pause":
-                    self._paused = line  # the first checkpoint answers it, since it knows the position
+                    self._paused = line  # handled by the first checkpoint, which knows the position
                     break
                 case "error":
                     raise ValueError(line["message"])
         return position
 
     def checkpoint(self, position: str | int | Callable[[str], str]) -> None:
-        """Call this between two outputs. It returns at once, unless another instance takes over.
+        """Mark a safe handover point between outputs. Returns immediately unless another instance is taking over.
 
-        `position` tells that one where to go on, as a text of at most 64 KiB. A function gets the payload of the other
-        instance, and is called only if the position is needed. If the other instance fails, this call returns, and the
-        output goes on. Otherwise the job is stopped during this call.
+        `position` is where the new instance should resume, as a string of up to 64 KiB. If it is a function, it is
+        called with the new instance's payload, and only when the position is needed. If the new instance fails, this
+        call returns and output continues. Otherwise the job is stopped during this call.
         """
         line, self._paused = self._paused or self._poll(), None
         paused = False
         while line is not None:
             match line["type"]:
                 case "start":
-                    self._answer({"type": "started"})
+                    self._send({"type": "started"})
                     paused = False
                 case "pause":
                     text = position(str(line["payload"])) if callable(position) else str(position)
-                    self._answer({"type": "paused", "position": text})
+                    self._send({"type": "paused", "position": text})
                     paused = True
                 case "error":
                     print(f"rmctl.handover: {line['message']}", file=sys.stderr, flush=True)
             line = self._wait() if paused else self._poll()
 
     def close(self) -> None:
-        """Disconnect. The next call of another method connects again."""
+        """Close the connection. The next call to another method reconnects."""
         if self._socket is not None:
             self._socket.close()
         self._socket = None
 
     def _wait(self) -> dict[str, Any]:
-        """The next line of the agent. Connects again if the agent has restarted."""
+        """Block for the agent's next message, reconnecting if the agent has restarted."""
         while True:
             line = self._read(blocking=True)
             if line is not None:
@@ -104,36 +104,36 @@ class Handover:
             time.sleep(RETRY_SECONDS)
 
     def _poll(self) -> dict[str, Any] | None:
-        """The next line of the agent if it is there."""
+        """Return the agent's next message, or None if there is none yet."""
         if not self._path or (self._socket is None and time.monotonic() < self._retry_at):
             return None
         self._retry_at = time.monotonic() + RETRY_SECONDS
         return self._read(blocking=False)
 
     def _read(self, *, blocking: bool) -> dict[str, Any] | None:
-        """The next line, or None if there is none yet or no agent listens."""
+        """Return the next message, or None if none has arrived or the agent is not listening."""
         try:
             if self._socket is None:
-                self._rest = b""
+                self._buffer = b""
                 self._socket = socket.socket(socket.AF_UNIX)
                 self._socket.connect(self._path)
             self._socket.setblocking(blocking)
-            while b"\n" not in self._rest:
+            while b"\n" not in self._buffer:
                 data = self._socket.recv(65536)
                 if not data:
                     raise ConnectionResetError
-                self._rest += data
+                self._buffer += data
         except BlockingIOError:
             return None
         except OSError:
             self.close()
             return None
-        text, _, self._rest = self._rest.partition(b"\n")
+        text, _, self._buffer = self._buffer.partition(b"\n")
         line: dict[str, Any] = json.loads(text)
         return line
 
-    def _answer(self, line: dict[str, str]) -> None:
-        """Send a line. If the connection is lost, the agent asks again on the next one."""
+    def _send(self, line: dict[str, str]) -> None:
+        """Send a message. If the connection is lost, the agent repeats its request after the reconnect."""
         if self._socket is not None:
             try:
                 self._socket.setblocking(True)

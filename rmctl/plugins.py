@@ -1,4 +1,4 @@
-"""The classes with which placement plugins are written."""
+"""The public API for writing placement plugins."""
 
 from rmctl.placement.node import NodeView
 from rmctl.placement.plugins.interface import Plugin, Scorer

@@ -1,4 +1,4 @@
-"""Tests definitions with the real store, queue and passes, and a clock that only the test advances."""
+"""A test harness for definitions, using the real store, queue and reconciler with a manual clock."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from rmctl.store.store import Store
 START = 1_800_000_000.0
 MOST_PASSES = 1000
 __all__ = ["Clock", "Invalid", "Seen", "Trial"]
-PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has ended", "unready": ""}
+PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
 
 
 class Clock(Threads):
-    """Unix seconds that stand still until the test advances them."""
+    """A clock, in Unix seconds, that moves only when the test advances it."""
 
     def __init__(self, time: float = START) -> None:
         super().__init__()
@@ -59,16 +59,16 @@ class Clock(Threads):
 
 @dataclass(frozen=True)
 class Seen:
-    """A resource as the API returns it."""
+    """A resource as returned by the API."""
 
     document: Document
     conditions: tuple[Condition, ...]
 
     @property
     def status(self) -> Document:
-        """As JSON, in camelCase and without null values."""
-        found: Document = self.document["status"]
-        return found
+        """The status as JSON, with camelCase keys and no null values."""
+        status: Document = self.document["status"]
+        return status
 
     @property
     def finalizers(self) -> tuple[str, ...]:
@@ -79,21 +79,21 @@ class Seen:
         return int(self.document["metadata"]["generation"])
 
     def condition(self, type_: str) -> str:
-        """Status and reason as `True/Reason`; empty if the resource has no such condition."""
-        found = find(self.conditions, type_)
-        return f"{found.status}/{found.reason}" if found else ""
+        """Return a condition's status and reason as `True/Reason`, or "" if the condition is absent."""
+        condition = find(self.conditions, type_)
+        return f"{condition.status}/{condition.reason}" if condition else ""
 
     @property
     def ready(self) -> bool:
-        found = find(self.conditions, "Ready")
-        return found is not None and found.status == "True" and found.observed_generation == self.generation
+        ready = find(self.conditions, "Ready")
+        return ready is not None and ready.status == "True" and ready.observed_generation == self.generation
 
 
 class Trial:
-    """Runs one definition on a store in memory. Use it as a context manager, or call `close`."""
+    """Runs one definition against an in-memory store. Use it as a context manager, or call `close`."""
 
     def __init__(self, definition: Definition | Path | str, *, project: str = "default") -> None:
-        """`definition` may be the path of its file."""
+        """`definition` is a Definition or the path to its file."""
         self.definition = definition if isinstance(definition, Definition) else load(Path(definition))
         self.clock = Clock()
         self._project = project
@@ -114,7 +114,7 @@ class Trial:
         self._store.close()
 
     def apply(self, key: str, spec: Document) -> None:
-        """As `rmctl apply`, but without a pass. Raises Invalid for a spec that the definition refuses."""
+        """Like `rmctl apply`, but does not reconcile. Raises Invalid if the definition rejects the spec."""
         (proposal,) = resolve(self.definition, [spec])["proposals"]
         if "errors" in proposal:
             raise Invalid([FieldError(**error) for error in proposal["errors"]])
@@ -130,15 +130,15 @@ class Trial:
         self._store.write(write)
 
     def delete(self, key: str) -> None:
-        """As `rmctl delete`, but without a pass."""
+        """Like `rmctl delete`, but does not reconcile."""
         self._store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, self._ref(key))))
 
     def wake(self, key: str) -> None:
-        """Make a resource due, as a change would."""
+        """Enqueue a resource, as if it had changed."""
         self._store.write(lambda tx: queue.enqueue(tx, self._ref(key)))
 
     def run(self, passes: int = MOST_PASSES) -> int:
-        """Run passes until nothing is due, at most so many, and return their number."""
+        """Reconcile until no key is ready, up to `passes` times. Return the number of reconciles."""
         for number in range(passes):
             claims = self._store.write(lambda tx: self._passes.take(tx, 1))
             if not claims:
@@ -147,7 +147,7 @@ class Trial:
         return passes
 
     def run_for(self, seconds: float) -> int:
-        """As `run`, and advance the clock to each time at which a resource is due, for so many seconds."""
+        """Like `run`, but also advance the clock by `seconds`, reconciling each resource as it becomes due."""
         until, ran = self.clock.time + seconds, self.run()
         while ran < MOST_PASSES and (due := self._next_due()) is not None and due <= until:
             self.clock.time = max(due, self.clock.time)
@@ -156,53 +156,53 @@ class Trial:
         return ran
 
     def get(self, key: str) -> Seen | None:
-        """The resource, or None if it does not exist."""
+        """Return the resource, or None if it does not exist."""
         with self._store.read() as tx:
-            found = resources.find(tx, self._ref(key))
-        return None if found is None else Seen(to_wire(found), found.status.conditions)
+            resource = resources.find(tx, self._ref(key))
+        return None if resource is None else Seen(to_wire(resource), resource.status.conditions)
 
     def effects(self, key: str) -> tuple[EffectRecord, ...]:
-        """The recorded effects of a resource, oldest first."""
+        """Return a resource's recorded effects, oldest first."""
         with self._store.read() as tx:
             return effects.list_of(tx, resources.get(tx, self._ref(key)).uid)
 
     def events(self, key: str) -> tuple[str, ...]:
-        """The events of a resource as `Type: message`, newest first."""
+        """Return a resource's events as `Type: message`, newest first."""
         with self._store.read() as tx:
-            return tuple(f"{one.type}: {one.message}" for one in events.list_for(tx, self._ref(key)))
+            return tuple(f"{event.type}: {event.message}" for event in events.list_for(tx, self._ref(key)))
 
     def runs(self, key: str) -> tuple[RunRecord, ...]:
-        """The child runs of a resource, oldest first. Workflows are not executed: call `finish` or `fail` instead."""
+        """Return a resource's child runs, oldest first. They do not execute: end them with `finish` or `fail`."""
         with self._store.read() as tx:
             return workflow_runs.list_of(tx, resources.get(tx, self._ref(key)).uid)
 
     def finish(self, key: str, request: str, result: Any = None) -> None:
-        """Let the newest run with this request key succeed."""
+        """Mark the latest run with this request key as succeeded."""
         self._end(key, request, "succeeded", result=result)
 
     def fail(self, key: str, request: str, error: str) -> None:
-        """Let the newest run with this request key fail."""
+        """Mark the latest run with this request key as failed."""
         self._end(key, request, "failed", error=error)
 
     def interrupt(self, key: str, request: str) -> None:
-        """Let the newest run with this request key lose its process; the next pass starts another attempt."""
+        """Mark the latest run with this request key as interrupted. The next reconcile starts a new attempt."""
         self._end(key, request, "interrupted", error="interrupted")
 
     def _end(self, key: str, request: str, state: Any, *, result: Any = None, error: str | None = None) -> None:
-        runs = {one.key: one for one in self.runs(key)}
+        runs = {run.key: run for run in self.runs(key)}
         if request not in runs:
-            raise ValueError(f"{key} has no run with the key {request}; its keys: {', '.join(runs) or 'none'}")
+            raise ValueError(f"{key} has no run with key {request}; available keys: {', '.join(runs) or 'none'}")
         run = runs[request]
-        said = Completion(run.uid, run.key, run.run_id, run.attempt, state, result, error)
-        refused = self._store.write(lambda tx: workflow_runs.complete(tx, said))
-        if refused:
-            raise ValueError(f"{request}: {refused}")
+        completion = Completion(run.uid, run.key, run.run_id, run.attempt, state, result, error)
+        rejection = self._store.write(lambda tx: workflow_runs.complete(tx, completion))
+        if rejection:
+            raise ValueError(f"{request}: {rejection}")
 
     @contextmanager
     def crash_after(self, effect: str) -> Iterator[None]:
-        """Let the process die after it applied the effect with this key, before the result is recorded.
+        """Simulate a crash after the effect with this key is applied, but before its result is recorded.
 
-        Raises AssertionError if the effect was not applied inside the `with`.
+        Raises AssertionError if the effect is not applied inside the `with` block.
         """
         self._runners.fatal, self._runners.died = effect, False
         try:
@@ -210,7 +210,7 @@ class Trial:
         finally:
             self._runners.fatal = ""
         if not self._runners.died:
-            raise AssertionError(f"no effect with the key {effect} was applied, so that no process died")
+            raise AssertionError(f"no crash was simulated: effect {effect} was never applied")
 
     def _ref(self, key: str) -> Ref:
         return Ref(registry.stored_name(self.definition.name), key, self._project)
@@ -221,7 +221,7 @@ class Trial:
 
 
 class ThreadRunners:
-    """Replaces files and runner processes: the definition runs in a thread of the test process."""
+    """A stand-in for definition files and the runner pool that runs the definition in a thread of the test process."""
 
     def __init__(self, definition: Definition, clock: Threads) -> None:
         self._definition = definition
@@ -238,10 +238,10 @@ class ThreadRunners:
     def _record_death(self) -> None:
         self.died = True
 
-    def give_back(self, runner: Any, _said: Document) -> None:
+    def give_back(self, runner: Any, _response: Document) -> None:
         runner.end()
 
-    def retire(self, runner: Any, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to hurry
+    def retire(self, runner: Any, *, now: bool = False) -> None:  # noqa: ARG002  there is no process to kill
         runner.end()
 
     def close(self) -> None:
@@ -249,36 +249,40 @@ class ThreadRunners:
 
 
 class _ThreadRunner:
-    """Replaces a runner process and the connection to it."""
+    """An in-process stand-in for a runner process and its channel."""
 
     pid = 0
 
-    def __init__(self, definition: Definition, clock: Threads, fatal: str, on_death: Callable[[], None]) -> None:
+    def __init__(self, definition: Definition, clock: Threads, crash_effect: str, on_death: Callable[[], None]) -> None:
         self.deadline = definition.deadline
         self.channel = self
         self._definition = definition
         self._clock = clock
-        self._fatal = fatal
+        self._crash_effect = crash_effect
         self._on_death = on_death
         self._messages: queues.Queue[Document] = queues.Queue()
-        self._answers: queues.Queue[Document] = queues.Queue()
-        self._asking = threading.Lock()
+        self._responses: queues.Queue[Document] = queues.Queue()
+        self._request_lock = threading.Lock()
         self._ended = False
         self._thread: threading.Thread | None = None
 
     def send(self, message: Document) -> None:
         if message.get("do") != "reconcile":
-            self._answers.put(message)
+            self._responses.put(message)
             return
         self._thread = threading.Thread(target=self._run, args=(message,), daemon=True)
         self._thread.start()
 
     def receive(self, _timeout: float | None = None) -> Document | None:
-        said = self._messages.get()
-        if self._fatal and (said.get("ask") or {}).get("effect") == "answered" and said["ask"]["key"] == self._fatal:
+        message = self._messages.get()
+        if (
+            self._crash_effect
+            and (message.get("ask") or {}).get("effect") == "answered"
+            and message["ask"]["key"] == self._crash_effect
+        ):
             self._on_death()
             raise ConnectionClosed("killed by the test")
-        return said
+        return message
 
     def exit_description(self) -> str:
         return "the runner was killed by signal 9"
@@ -288,20 +292,20 @@ class _ThreadRunner:
 
     def end(self) -> None:
         self._ended = True
-        self._answers.put(PROCESS_ENDED)
+        self._responses.put(PROCESS_ENDED)
         if self._thread is not None:
             self._thread.join()
 
     def _run(self, message: Document) -> None:
-        said = reconcile(self._definition, message, self._ask, self._clock, Cancellation())
-        with self._asking:
+        response = reconcile(self._definition, message, self._ask, self._clock, Cancellation())
+        with self._request_lock:
             self._ended = True
-        self._messages.put(said)
+        self._messages.put(response)
 
     def _ask(self, message: Document) -> Document:
-        """Send one request at a time, though a definition may have many tasks, and none after its pass has ended."""
-        with self._asking:
+        """Send a request to the server. Concurrent tasks are serialized, and cannot send after the reconcile ends."""
+        with self._request_lock:
             if self._ended:
-                raise EndPass(0.0, "the pass is over")
+                raise EndPass(0.0, "the reconcile has already finished")
             self._messages.put({"ask": message})
-            return self._answers.get()
+            return self._responses.get()

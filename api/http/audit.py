@@ -99,7 +99,7 @@ class RefusedRequests:
         self._threads = threads
         self._unauthenticated_count = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._writing: set[asyncio.Task[int]] = set()
+        self._flush_tasks: set[asyncio.Task[int]] = set()
 
     async def record_known(self, caller: Caller, message: str, method: str, path: str) -> None:
         """Record a denied request from an authenticated caller. The event is committed before this returns."""
@@ -119,10 +119,10 @@ class RefusedRequests:
         calls, self._unauthenticated_count, self._timer = self._unauthenticated_count, 0, None
         event = Event(AUDIT, "refused: no valid token", "Warning", {"calls": calls})
         task = asyncio.ensure_future(self._threads.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event)))
-        self._writing.add(task)
+        self._flush_tasks.add(task)
         task.add_done_callback(self._on_flush_done)
 
     def _on_flush_done(self, task: asyncio.Task[int]) -> None:
-        self._writing.discard(task)
+        self._flush_tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             log.error("failed to write to the audit log", error=str(task.exception()))

@@ -102,7 +102,7 @@ class AuthMiddleware:
         if page and not is_unix_socket(scope):
             problem = session.refusal_reason(scope, self._services.hosts)
             if problem:
-                return self._refuse(scope, Problem(403, "Forbidden", problem))
+                return self._deny(scope, Problem(403, "Forbidden", problem))
             token = session.page_token(scope)
             if token:
                 return await self._log_in(scope, token)
@@ -110,7 +110,7 @@ class AuthMiddleware:
         if caller is None and not is_public(scope["path"]):
             self._refused_requests.record_unknown(scope["method"], scope["path"])
             hint = "rmctl open" if page else ""
-            return self._refuse(scope, Problem(401, "Unauthorized", "a valid token is required", hint=hint))
+            return self._deny(scope, Problem(401, "Unauthorized", "a valid token is required", hint=hint))
         scope["state"]["caller"] = caller
         return None
 
@@ -126,9 +126,9 @@ class AuthMiddleware:
             message = "this login link is no longer valid: the token or certificate that created it was replaced"
         else:
             message = "this login link has expired, has already been used, or has been revoked"
-        return self._refuse(scope, Problem(401, "Unauthorized", message, hint="rmctl open"))
+        return self._deny(scope, Problem(401, "Unauthorized", message, hint="rmctl open"))
 
-    def _refuse(self, scope: Scope, problem: Problem) -> Response:
+    def _deny(self, scope: Scope, problem: Problem) -> Response:
         if not session.is_page(scope["path"]):
             return messages.error_response(problem)
         return refused(Request(scope), problem, self._services.server)

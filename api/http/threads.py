@@ -26,7 +26,7 @@ MAX_ATTEMPTS = 5
 """After this many attempts at a write, its definition file is assumed to be changing continuously."""
 RETRY_SECONDS = 1.0
 WRITERS = 32
-"""Writer threads only wait for the group commit, so many of them can share one transaction."""
+"""Writer threads only wait for the group commit, in which many writes share one transaction."""
 DRAFT_THREADS = 2
 MAX_DRY_RUNS = 64
 DRAFT_SECONDS = 50.0

@@ -28,7 +28,7 @@ class RunnerPool:
         self.limits = limits
         self.dev_sessions = DevSessions(limits)
         self._clock = clock
-        self._notes = pid_directory
+        self._pid_directory = pid_directory
         self._lock = threading.Lock()
         self._idle: list[Process] = []
         self._checked_out: set[Process] = set()
@@ -116,7 +116,7 @@ class RunnerPool:
         return process
 
     def _started(self, path: Path, digest: str) -> Process:
-        process = Process(path, digest, self.limits, self._notes)
+        process = Process(path, digest, self.limits, self._pid_directory)
         with self._lock:
             self._checked_out.add(process)
             closed = self._closed

@@ -83,13 +83,13 @@ class Reading:
         self._output = output
         self._gap_mark = gap_mark
         self._line_open = False
-        self._order = replace(command, instance=source.instance)
+        self._command = replace(command, instance=source.instance)
 
     async def to_end(self) -> AsyncGenerator[bytes, None]:
         """Yield chunks up to the current end of the output. The next call resumes there. Raises OutputUnavailable."""
         while True:
-            response = await self._output.ask(self.source.node, self._order)
-            self._order = replace(self._order, position=response["position"])
+            response = await self._output.ask(self.source.node, self._command)
+            self._command = replace(self._command, position=response["position"])
             if response["removed"]:
                 yield gap(response["removed"], self._gap_mark, line_open=self._line_open)
             if response["data"]:

@@ -41,7 +41,7 @@ class Limits:
     pass_on: tuple[str, ...] = field(default=())
     """Server environment variables to pass to definitions, in addition to INHERITED_VARIABLES."""
     server: str = ""
-    """The server's address, passed to definitions as RMCTL_SERVER unless that is one of the extra variables."""
+    """The server's address, passed to definitions as RMCTL_SERVER unless `pass_on` includes that variable."""
 
     @property
     def environment(self) -> dict[str, str]:

@@ -66,7 +66,7 @@ def reconcile(
     """Run one reconcile. `set_cancel` is called with a thread-safe function that cancels an async reconcile."""
     try:
         resource = _resource(definition, message["resource"])
-        triggers = _sources(definition, resource, clock)
+        triggers = _triggers(definition, resource, clock)
         open_keys = {"unsettled": message["open"], "active_runs": message["runs"]}
         ctx = Context(ask, clock, cancellation, is_async=definition.is_async, **open_keys)
         if definition.is_async:
@@ -93,7 +93,7 @@ def reconcile(
         return {"failed": f"the definition called sys.exit({error.code})", "spent": True}
 
 
-def _sources(definition: Definition, resource: Any, clock: Clock) -> Document:
+def _triggers(definition: Definition, resource: Any, clock: Clock) -> Document:
     """Return the triggers that requeue a settled resource. Files are checked first, so that no change is missed."""
     triggers: Document = {}
     if definition.every is not None:

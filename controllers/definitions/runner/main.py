@@ -54,13 +54,13 @@ class Runner:
         while True:
             message = self._inbox.get()
             before = frozenset(threading.enumerate())
-            response = self._answer(loaded, message)
+            response = self._handle(loaded, message)
             with self._request_lock:
                 self._request_number += 1
             busy = any(map(_is_still_running, frozenset(threading.enumerate()) - before))
             self._send({**response, "busy": True} if busy else response)
 
-    def _answer(self, loaded: Definition | Workflow, message: Document) -> Document:
+    def _handle(self, loaded: Definition | Workflow, message: Document) -> Document:
         self._cancellation = Cancellation()
         self._cancel_task = None
         args = (message, partial(self._ask, self._request_number), Threads(), self._cancellation)

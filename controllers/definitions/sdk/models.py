@@ -122,12 +122,12 @@ def resource_manager(
         ):
             raise ValueError(f"{argument}: expected a subclass of rmctl.{argument.title()}, got {model!r:.80}")
     if status is not None:
-        _check_status(status, begins=initial_status is None)
-    if not _number(deadline) or not 0 < deadline <= MAX_DEADLINE_SECONDS:
+        _check_status(status, starts_empty=initial_status is None)
+    if not _is_number(deadline) or not 0 < deadline <= MAX_DEADLINE_SECONDS:
         raise ValueError(
             f"deadline: must be > 0 seconds and at most {MAX_DEADLINE_SECONDS}; use a workflow for longer work"
         )
-    if every is not None and (not _number(every) or not every >= 1):
+    if every is not None and (not _is_number(every) or not every >= 1):
         raise ValueError("every: must be at least 1 second")
     for argument, adapter, value in (("time_zone", ZONES, time_zone), ("cron", CRONS, cron)):
         try:
@@ -139,11 +139,11 @@ def resource_manager(
     )
 
 
-def _check_status(model: type[BaseModel], *, begins: bool) -> None:
+def _check_status(model: type[BaseModel], *, starts_empty: bool) -> None:
     """Raise ValueError if the model has reserved fields, or has required fields but `starts_empty`."""
     _check_reserved(info.alias or name for name, info in model.model_fields.items())
     required = [info.alias or name for name, info in model.model_fields.items() if info.is_required()]
-    if begins and required:
+    if starts_empty and required:
         raise ValueError(
             f"status.{required[0]}: needs a default or an initial_status, because a new resource has no status yet"
         )
@@ -155,7 +155,7 @@ def _check_reserved(names: Iterable[str]) -> None:
         raise ValueError(f"status.{reserved} is reserved: the runtime sets it")
 
 
-def _number(value: Any) -> bool:
+def _is_number(value: Any) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 

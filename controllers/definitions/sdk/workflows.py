@@ -101,7 +101,7 @@ class WorkflowContext:
             return self._read_record(name, response)
         try:
             value = yield call
-            _check(value)
+            _check_result(value)
         except Exception as error:
             self.cancellation.check()  # an interrupted step must not be recorded as failed
             yield {"step": "end", "name": name, "error": describe(error)}
@@ -128,7 +128,7 @@ def _printable(character: str) -> bool:
     return 31 < ord(character) != 127 and not 0xD800 <= ord(character) <= 0xDFFF
 
 
-def _check(value: Any) -> None:
+def _check_result(value: Any) -> None:
     """Raise ValueError if a result is not JSON-serializable or is too large."""
     if (result_bytes := size(value)) > MAX_RESULT:
         raise ValueError(f"the result is {result_bytes} bytes, but the limit is {MAX_RESULT}")
@@ -164,7 +164,7 @@ def _execute(
             result = workflow.run(ctx, run_input)
         if isinstance(result, BaseModel):
             result = result.model_dump(mode="json", by_alias=True)
-        _check(result)
+        _check_result(result)
     except (asyncio.CancelledError, Cancelled) as error:
         return {"cancelled": True} if ctx.cancellation.is_set() else {"failed": describe_with_location(error)}
     except Invalid as invalid:

@@ -146,7 +146,7 @@ async def begun(ctx: Context, status: S, asked: Asked, place: Place | None, sha:
         return Later(status.model_copy(update={"run": asked, "worktree": claim}), f"starting {asked.workflow}")
     if place is None or status.worktree is None:
         return Later(status.model_copy(update={"run": None}), "its worktree was removed")
-    claim, error = await _make(ctx, status.worktree, asked.key, sha, place)
+    claim, error = await _create_worktree(ctx, status.worktree, asked.key, sha, place)
     after = _backoff_seconds(claim) if error else 0.0
     return Later(status.model_copy(update={"worktree": claim}), error, after, "NoWorktree" if error else "")
 
@@ -199,7 +199,7 @@ def kept(resource: Resource[Any, S], finalizer: str, status: S) -> list[str]:
     return others if status.worktree is None else [*others, finalizer]
 
 
-async def _make(ctx: Context, claim: Claim, run: str, sha: str, place: Place) -> tuple[Claim, str]:
+async def _create_worktree(ctx: Context, claim: Claim, run: str, sha: str, place: Place) -> tuple[Claim, str]:
     """Create the worktree. Return the updated claim and an error message, which is empty on success."""
     key = f"{MAKE}:{claim.number}:{claim.tries}:{sha}:{run}"
     await _settle_others(ctx, claim, keep=key)

@@ -60,7 +60,7 @@ def read_answer(message: Document) -> Answer:
     except ValidationError as error:
         first = error.errors()[0]
         raise ProtocolError(f"invalid result field {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
-    _check(response)
+    _validate(response)
     return response
 
 
@@ -145,7 +145,7 @@ def _outdated(old: Condition) -> Condition:
     return condition(old.type, None, "NotReported", f"was {old.status} for generation {old.observed_generation}")
 
 
-def _check(response: Answer) -> None:
+def _validate(response: Answer) -> None:
     for name in (*(entry.type for entry in response.conditions), *(response.finalizers or ())):
         if not TYPE.fullmatch(name):
             raise ProtocolError(f'"{name[:80]}": types and finalizers must match {TYPE.pattern}')

@@ -99,7 +99,7 @@ class EffectBroker:
     def _reserve(self, tx: Tx, effect: Effect) -> Document:
         queue.check_claim(tx, self._claim)
         existing = effects.find(tx, self._resource.uid, effect.key)
-        if (existing is None or not existing.final) and (deferral := self._refuse(tx, existing)):
+        if (existing is None or not existing.final) and (deferral := self._check_can_apply(tx, existing)):
             return deferral
         try:
             record = effects.record(tx, self._resource, effect)
@@ -137,7 +137,7 @@ class EffectBroker:
             workflow_runs.cancel(tx, run, reason)
         return {"next": "done"}
 
-    def _refuse(self, tx: Tx, existing: EffectRecord | None) -> Document | None:
+    def _check_can_apply(self, tx: Tx, existing: EffectRecord | None) -> Document | None:
         """Return a message that ends the reconcile if the effect cannot be applied now, or else None."""
         hold = pauses.find_hold(tx)
         if hold is not None:

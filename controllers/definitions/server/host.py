@@ -42,13 +42,17 @@ class DefinitionHost:
         self._store = store
         self._folders = folders
         self._running = False
-        self._notes = None if store.folder is None else store.folder.absolute() / "runners"
-        self._pool = RunnerPool(limits, self._notes, environment.monotonic)
+        self._pid_directory = None if store.folder is None else store.folder.absolute() / "runners"
+        self._pool = RunnerPool(limits, self._pid_directory, environment.monotonic)
         self.definitions = Definitions(folders, self._pool)
         self.shapes = Shapes(folders, self.definitions)
         engines: list[WorkflowEngine] = [StoreEngine(store, environment, self._pool)]
-        if self._notes is not None:
-            engines.append(DbosEngine(store, environment, self._notes.with_name(WORKFLOW_FILE), limits, self._notes))
+        if self._pid_directory is not None:
+            engines.append(
+                DbosEngine(
+                    store, environment, self._pid_directory.with_name(WORKFLOW_FILE), limits, self._pid_directory
+                )
+            )
         files = folders.workflows()
         self.engines = {
             candidate.name: RunScheduler(
@@ -67,8 +71,8 @@ class DefinitionHost:
         if self._running:
             return
         self._running = True
-        if self._notes is not None:
-            reap(self._notes)
+        if self._pid_directory is not None:
+            reap(self._pid_directory)
         with self._store.read() as tx:
             stored = resources.stored_kinds(tx)
         for kind in stored:

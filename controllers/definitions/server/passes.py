@@ -1,4 +1,4 @@
-"""Reconciles custom kinds, each key in a runner process and with a deadline."""
+"""Reconciles custom resources in runner processes, enforcing a deadline on each reconcile."""
 
 from __future__ import annotations
 
@@ -44,25 +44,25 @@ log = structlog.get_logger("rmctl.pass")
 RETRY_UNUSABLE_SECONDS = 15.0
 """The retry interval for a resource whose definition is missing or cannot be loaded."""
 Failure = ExpectedFailure | Stopped
-"""Why a reconcile has no decision."""
+"""The reason that a reconcile produced no decision."""
 
 
 class Unfinished(NamedTuple):
-    """The keys of a resource's effects without a final result, and of its child runs that have not ended."""
+    """The keys of a resource's unresolved effects and active child runs."""
 
     effects: list[str]
     runs: list[str]
 
 
 class RunnerChannel(Protocol):
-    """As `Channel`."""
+    """The subset of `Channel` that a reconcile uses."""
 
     def send(self, message: Document) -> None: ...
     def receive(self, timeout: float | None = ..., /) -> Document | None: ...
 
 
 class Runner(Protocol):
-    """As `Process`."""
+    """The subset of `RunnerProcess` that a reconcile uses."""
 
     @property
     def pid(self) -> int: ...
@@ -75,7 +75,7 @@ class Runner(Protocol):
 
 
 class RunnerSource(Protocol):
-    """As `Pool`."""
+    """The subset of `RunnerPool` that the reconciler uses."""
 
     def take(self, path: Path, digest: str, project: str, /) -> Any: ...
     def give_back(self, process: Any, reply: Document, /) -> None: ...
@@ -84,16 +84,16 @@ class RunnerSource(Protocol):
 
 
 class DefinitionSource(Protocol):
-    """As `Definitions`."""
+    """The subset of `Definitions` that the reconciler uses."""
 
     def find(self, ref: Ref) -> Source: ...
 
 
 class DefinitionPasses:
-    """Reconciles the resources of custom kinds, for the host of definitions.
+    """Reconciles the resources of custom kinds.
 
-    Up to `workers` runners work concurrently, plus as many on long reconciles (see `RunnerQuota`). A reconcile holds a
-    lease on its key, and decides outside of any transaction.
+    Up to `workers` runners work concurrently, plus as many again for long reconciles (see `RunnerQuota`). A reconcile
+    holds a lease on its key and runs outside any transaction.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class DefinitionPasses:
         self._has_workflow = has_workflow
         self._stopping = False
         self.watched: dict[Ref, dict[Path, tuple[int, int, int] | None]] = {}
-        """Files whose change enqueues a resource, with their state before its last reconcile."""
+        """The files that each resource watches, with their stamps from before its last reconcile."""
         self._workers: WorkerPool[Claim] = WorkerPool(
             store,
             environment,
@@ -139,7 +139,7 @@ class DefinitionPasses:
         self._store.write_all([partial(queue.release, claim=claim) for claim in self._workers.stop(timeout)])
 
     def take(self, tx: Tx, limit: int) -> Sequence[Claim]:
-        """Claim ready keys. None after `stop`, which would otherwise claim the released keys again."""
+        """Claim ready keys. Claims nothing after `stop`, so that released keys are not claimed again."""
         if self._stopping:
             return ()
         return self._quota.claim(tx, limit, self._workers.ready, Lease(self._environment.token, self._lease))
@@ -180,47 +180,47 @@ class DefinitionPasses:
         try:
             source, runner = self._take_runner(resource.ref)
         except (Undefined, Unusable) as error:
-            if self._stopping:  # the pool is closed, which interrupts a file that is being loaded
+            if self._stopping:  # closing the pool interrupts any load in progress
                 return Stopped()
             reason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
             return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS)
         fields["digest"], fields["runner"] = source.digest[:12], runner.pid
         lease = runner.deadline + self._lease
         broker = EffectBroker(self._store, self._environment, claim, resource, lease, self._has_workflow)
-        answer = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
-        if not isinstance(answer, Answer):
-            return answer
-        fields["reason"] = answer.reason
-        self._watch_files(resource.ref, answer)
+        response = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
+        if not isinstance(response, Answer):
+            return response
+        fields["reason"] = response.reason
+        self._watch_files(resource.ref, response)
         now, random = self._environment.now(), self._environment.random()
-        decision = decision_of(resource, answer, again=broker.made, run=broker.run, now=now, random=random)
+        decision = decision_of(resource, response, again=broker.made, run=broker.run, now=now, random=random)
         return explain_blocked_deletion(
             resource, decision, [key for key in unfinished.effects if key not in broker.asked]
         )
 
     def _take_runner(self, ref: Ref) -> tuple[Source, Any]:
-        """A runner that has loaded the current file, even if it is saved meanwhile. Raises Undefined, Unusable."""
+        """Acquire a runner for the current file, retrying if it changes. Raises Undefined or InvalidDefinition."""
         source = self._definitions.find(ref)
         while True:
             try:
                 return source, self._pool.take(source.path, source.digest, ref.project)
             except Unusable:
-                saved = self._definitions.find(ref)
-                if saved == source or self._stopping:
+                latest = self._definitions.find(ref)
+                if latest == source or self._stopping:
                     raise
-                source = saved
+                source = latest
 
     def _run_definition(
         self, runner: Runner, claim: Claim, broker: EffectBroker, message: Document
     ) -> Answer | Failure:
-        """The validated result. A runner that broke the protocol or missed its deadline is retired."""
+        """Run the definition and return its validated result. Retires the runner on a protocol error or timeout."""
         try:
-            reply = self._converse(runner, claim, broker, message)
+            reply = self._serve_requests(runner, claim, broker, message)
             self._quota.clear_missed_deadline(claim.ref)
             result = self._failure(runner, reply) if "failed" in reply else read_answer(reply)
         except ConnectionClosed as error:
             self._pool.retire(runner, now=True)
-            return Stopped() if self._stopping else ExpectedFailure(_describe_loss(runner, error))
+            return Stopped() if self._stopping else ExpectedFailure(_describe_disconnect(runner, error))
         except ExpectedFailure as failure:
             self._pool.retire(runner, now=True)
             return failure
@@ -234,26 +234,26 @@ class DefinitionPasses:
             with suppress(ClaimLost):
                 broker.release_unanswered()
 
-    def _converse(self, runner: Runner, claim: Claim, broker: EffectBroker, message: Document) -> Document:
-        """Answer the runner's requests until it sends its result, and renew the claim meanwhile.
+    def _serve_requests(self, runner: Runner, claim: Claim, broker: EffectBroker, message: Document) -> Document:
+        """Serve the runner's requests, renewing the claim as needed, until it sends its result.
 
-        Raises ConnectionClosed, and ExpectedFailure past the deadline.
+        Raises ConnectionClosed, or ExpectedFailure if the deadline is exceeded.
         """
         clock = self._environment.monotonic
-        until = clock() + runner.deadline
-        renewed = clock()
+        deadline = clock() + runner.deadline
+        renewed_at = clock()
         runner.channel.send(message)
         while True:
-            reply = runner.channel.receive(max(min(until, renewed + self._lease / 3) - clock(), 0.0))
-            if clock() >= until and (reply is None or "ask" in reply):
+            reply = runner.channel.receive(max(min(deadline, renewed_at + self._lease / 3) - clock(), 0.0))
+            if clock() >= deadline and (reply is None or "ask" in reply):
                 self._quota.record_missed_deadline(claim.ref)
                 self._pool.retire(runner)
                 raise ExpectedFailure(
-                    f"no result after {runner.deadline:g} s{runner.whereabouts()}: the runner was stopped"
+                    f"timed out after {runner.deadline:g} s{runner.whereabouts()}: the runner was stopped"
                 )
             if reply is None:
                 self._store.write(partial(queue.renew, claim=claim, lease=self._lease))
-                renewed = clock()
+                renewed_at = clock()
             elif isinstance(reply.get("ask"), dict):
                 runner.channel.send(broker.answer(reply["ask"]))
             else:
@@ -261,16 +261,16 @@ class DefinitionPasses:
 
     def _failure(self, runner: Runner, reply: Document) -> Failure:
         if reply.get("trace"):
-            log.warning("definition raised", runner=runner.pid, trace=str(reply["trace"]))
+            log.warning("definition raised an exception", runner=runner.pid, trace=str(reply["trace"]))
         return Stopped() if self._stopping else ExpectedFailure(str(reply["failed"]))
 
-    def _watch_files(self, ref: Ref, answer: Answer) -> None:
+    def _watch_files(self, ref: Ref, response: Answer) -> None:
         self.watched.pop(ref, None)
-        if answer.files:
-            self.watched[ref] = {Path(path): stamp for path, stamp in answer.files.items()}
+        if response.files:
+            self.watched[ref] = {Path(path): stamp for path, stamp in response.files.items()}
 
 
-def _describe_loss(runner: Runner, error: ConnectionClosed) -> str:
+def _describe_disconnect(runner: Runner, error: ConnectionClosed) -> str:
     match error:
         case MalformedMessage():
             return f"the runner was stopped: it sent {error}"
@@ -280,8 +280,8 @@ def _describe_loss(runner: Runner, error: ConnectionClosed) -> str:
             return runner.exit_description()
 
 
-def _next_due(notes: Sequence[object]) -> float | None:
-    return min((n.at for n in notes_of(notes, KeyDue) if queue.lane_of(n.ref) == queue.DEFINED), default=None)
+def _next_due(notifications: Sequence[object]) -> float | None:
+    return min((n.at for n in notes_of(notifications, KeyDue) if queue.lane_of(n.ref) == queue.DEFINED), default=None)
 
 
 def _find_unfinished(tx: Tx, resource: Resource[Any, Any]) -> Unfinished:
@@ -312,7 +312,7 @@ def reconcile_message(resource: Resource[Any, Any], unfinished: Unfinished) -> D
 
 
 def commit_and_cancel_runs(tx: Tx, claim: Claim, resource: Resource[Any, Any], decision: Decision) -> None:
-    """As `commit`, for a deleted resource also cancels its runs, except those requested since then for the clean-up."""
+    """Like `commit`, but also cancel a deleted resource's runs, except cleanup runs started after the deletion."""
     if resource.deletion_timestamp is not None:
         for run in workflow_runs.list_of(tx, resource.uid):
             if run.state in ACTIVE and run.created_at <= resource.deletion_timestamp:

@@ -1,1 +1,1 @@
-"""Definitions and workflows that come with rmctl."""
+"""The definitions and workflows bundled with rmctl."""

@@ -1,12 +1,12 @@
-"""The verdict of a workflow that reviews a pull request."""
+"""Converts the result of a pull request review workflow to a verdict."""
 
 from __future__ import annotations
 
 from rmctl.controllers.definitions.sdk.child_runs import Run
 from rmctl.resources.model import Frozen
 
-MAX_WORDS = 1000
-SHAPE = '{"approved": true}, or {"approved": false, "words": "…"}'
+MAX_REASON_LENGTH = 1000
+EXPECTED_RESULT = '{"approved": true}, or {"approved": false, "words": "…"}'
 
 
 class Verdict(Frozen):
@@ -21,15 +21,15 @@ class Verdict(Frozen):
 
 
 def verdict_of(run: Run, workflow: str) -> Verdict:
-    """The verdict of a run. Everything but a clear approval rejects the pull request."""
+    """Return a run's verdict. Anything other than an explicit approval is a rejection."""
     result = run.result if isinstance(run.result, dict) else {}
     match run.succeeded, result.get("approved"):
         case True, True:
             return Verdict(key=run.key, approved=True)
         case True, False:
-            words = f"{workflow} rejected it: {result.get('words') or 'it gave no reason'}"
+            message = f"{workflow} rejected it: {result.get('words') or 'no reason given'}"
         case True, _:
-            words = f"{workflow} returned no verdict: expected {SHAPE}"
+            message = f"{workflow} returned no verdict: expected {EXPECTED_RESULT}"
         case _:
-            words = f"{workflow} failed: {run.error}"
-    return Verdict(key=run.key, approved=False, words=words[:MAX_WORDS])
+            message = f"{workflow} failed: {run.error}"
+    return Verdict(key=run.key, approved=False, words=message[:MAX_REASON_LENGTH])

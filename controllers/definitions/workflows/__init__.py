@@ -1,1 +1,1 @@
-"""Workflow runs and their two engines."""
+"""Schedules workflow runs and executes them on the store or DBOS engine."""

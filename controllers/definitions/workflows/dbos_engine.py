@@ -1,4 +1,4 @@
-"""The workflow engine on DBOS, in the server: it starts the worker process that uses DBOS, and restarts it."""
+"""The server side of the DBOS workflow engine, which starts and supervises the DBOS worker process."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ LOAD_SECONDS = 60.0
 GRACE_SECONDS = 10.0
 PING_SECONDS = 5.0
 MOST_UNANSWERED = 12
-"""A worker that leaves so many pings in a row unanswered is killed and replaced."""
+"""A worker that misses this many consecutive pings is killed and replaced."""
 NOT_INSTALLED = (
-    "the engine dbos is not installed: run pip install '.[workflows]' in a checkout of rmctl, "
+    "the dbos engine is not installed: run pip install '.[workflows]' in a checkout of rmctl, "
     "or pip install 'rmctl-fleet[workflows] @ git+URL'"
 )
 LOST = "go on without the steps that workflows.db has lost"
@@ -42,48 +42,48 @@ Messages = SimpleQueue[Document | None]
 
 
 class Worker:
-    """One worker process, with a queue of messages from each run. None in a queue means that the process has ended."""
+    """A worker process, with one message queue per run. None in a queue means that the process has exited."""
 
-    def __init__(self, store: Store, file: Path, limits: Limits, notes: Path) -> None:
-        """Raises Unusable if the process does not start."""
+    def __init__(self, store: Store, file: Path, limits: Limits, pid_directory: Path) -> None:
+        """Start the worker. Raises InvalidDefinition if the process fails to start."""
         if find_spec("dbos") is None:
             raise Unusable(NOT_INSTALLED)
         self._store = store
         self._queues: dict[str, Messages] = {}
         self._lock = threading.Lock()
-        self._over = False
+        self._queues_closed = False
         self._ended = threading.Event()
         self._outbox: SimpleQueue[Document] = SimpleQueue()
-        self._unanswered = 0
-        runners = notes.with_name("workflow-runners")
+        self._missed_pings = 0
+        runners = pid_directory.with_name("workflow-runners")
         reap(runners)
-        patient = Limits(0, max(limits.load_seconds, LOAD_SECONDS), GRACE_SECONDS, limits.pass_on, limits.server)
-        self.process = Process(file, "-", patient, notes, module=MODULE)
+        worker_limits = Limits(0, max(limits.load_seconds, LOAD_SECONDS), GRACE_SECONDS, limits.pass_on, limits.server)
+        self.process = Process(file, "-", worker_limits, pid_directory, module=MODULE)
         self._send({"do": "setup", **asdict(limits), "pass_on": list(limits.pass_on), "notes": str(runners)})
-        said = self.process.load()
-        if "loaded" not in said:
+        response = self.process.load()
+        if "loaded" not in response:
             self.process.end(now=True)
-            raise Unusable(str(said.get("unusable")))
-        for work in (self._read, self._write, self._watch):
-            name = f"workflow-worker-{self.process.pid}{work.__name__}"
-            threading.Thread(target=work, name=name, daemon=True).start()
+            raise Unusable(str(response.get("unusable")))
+        for loop in (self._read, self._write, self._watch):
+            name = f"workflow-worker-{self.process.pid}{loop.__name__}"
+            threading.Thread(target=loop, name=name, daemon=True).start()
 
     @property
     def alive(self) -> bool:
         try:
-            return not self._over and self.process.alive
+            return not self._queues_closed and self.process.alive
         except ChildProcessError:  # another thread has just reaped it
             return False
 
     def open_queue(self, run_id: str) -> Messages:
         with self._lock:
-            made = self._queues[run_id] = Messages()
-            if self._over:
-                made.put(None)
-        return made
+            messages = self._queues[run_id] = Messages()
+            if self._queues_closed:
+                messages.put(None)
+        return messages
 
     def post(self, message: Document) -> None:
-        """Send a message from another thread, so that a worker that hangs blocks no caller."""
+        """Queue a message for the writer thread, so that a hung worker cannot block the caller."""
         self._outbox.put(message)
 
     def _write(self) -> None:
@@ -100,70 +100,70 @@ class Worker:
 
     def _watch(self) -> None:
         while not self._ended.wait(PING_SECONDS):
-            if self._unanswered >= MOST_UNANSWERED:
-                log.error("killed the workflow worker: it does not answer", pid=self.process.pid)
+            if self._missed_pings >= MOST_UNANSWERED:
+                log.error("killed the unresponsive workflow worker", pid=self.process.pid)
                 self.process.signal(signal.SIGKILL)
                 return
-            self._unanswered += 1
+            self._missed_pings += 1
             self.post({"do": "ping"})
 
     def _read(self) -> None:
         try:
-            while (said := self.process.channel.receive()) is not None:
-                self._dispatch(said)
+            while (message := self.process.channel.receive()) is not None:
+                self._dispatch(message)
         except (ConnectionClosed, OSError):
             self.process.end(now=True)
         self._ended.set()
-        self.post({"do": "ping"})  # wakes the writing thread, which then returns
+        self.post({"do": "ping"})  # unblocks the writer thread so that it exits
         with self._lock:
-            self._over = True
+            self._queues_closed = True
             queues = tuple(self._queues.values())
-        for one in queues:
-            one.put(None)
+        for messages in queues:
+            messages.put(None)
 
-    def _dispatch(self, said: Document) -> None:
-        if "pong" in said:
-            self._unanswered = 0
+    def _dispatch(self, message: Document) -> None:
+        if "pong" in message:
+            self._missed_pings = 0
             return
-        if "known" in said:
+        if "known" in message:
             with self._store.read() as tx:
-                deleted = workflow_runs.unknown_ids(tx, said["known"])
+                deleted = workflow_runs.unknown_ids(tx, message["known"])
             self.post({"do": "drop", "ids": list(deleted)})
             return
         with self._lock:
-            messages = self._queues.get(str(said.get("run")))
+            messages = self._queues.get(str(message.get("run")))
         if messages is not None:
-            messages.put(said)
+            messages.put(message)
 
 
 class DbosEngine:
-    """Starts the worker with the first run, and again after it has died."""
+    """Starts the worker on the first run, and restarts it if it dies."""
 
     name = "dbos"
 
-    def __init__(self, store: Store, environment: Environment, file: Path, limits: Limits, notes: Path) -> None:
+    def __init__(self, store: Store, environment: Environment, file: Path, limits: Limits, pid_directory: Path) -> None:
         self._store = store
-        self._patience = RetryingWriter(store, environment)
+        self._writer = RetryingWriter(store, environment)
         self._file = file
         self._limits = limits
-        self._notes = notes
+        self._pid_directory = pid_directory
         self._worker: Worker | None = None
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
         self._stopping = threading.Event()
 
     def ready(self, report: Callable[[str], None]) -> bool:
         seconds = 1.0
-        with self._starting:
+        with self._start_lock:
             while not self._stopping.is_set():
                 if self._worker is not None and self._worker.alive:
                     return True
                 try:
-                    self._worker = Worker(self._store, self._file, self._limits, self._notes)
+                    self._worker = Worker(self._store, self._file, self._limits, self._pid_directory)
                     if self._stopping.is_set():
                         self._worker.process.end()
                 except Unusable as error:
-                    log.error("the workflow worker does not start", error=str(error))
-                    report(f"the workflow worker does not start: {error}")
+                    log.error("the workflow worker failed to start", error=str(error))
+                    report(f"the workflow worker failed to start: {error}")
                     self._stopping.wait(seconds)
                     seconds = min(seconds * 2, 30.0)
         return False
@@ -173,25 +173,25 @@ class DbosEngine:
         assert worker is not None
         messages = worker.open_queue(run.run_id)
         worker.post(self._message(run, path))
-        superseded, wrong = False, None
-        while (said := messages.get()) is not None and "over" not in said:
+        superseded, failure = False, None
+        while (message := messages.get()) is not None and "over" not in message:
             try:
-                reply = self._patience.write(partial(_record, run=run, said=said))
+                reply = self._writer.write(partial(_record, run=run, message=message))
             except Superseded:
                 superseded = True
                 worker.post({"do": "cancel", "run": run.run_id})
                 continue
             except MalformedMessage as error:
-                wrong = {"failed": f"the workflow sent {error}"}
+                failure = {"failed": f"the workflow sent {error}"}
                 worker.post({"do": "cancel", "run": run.run_id})
                 continue
-            if "ask" in said:
+            if "ask" in message:
                 worker.post({"do": "answer", "run": run.run_id, "answer": reply})
-        if said is None:
+        if message is None:
             raise Died(worker.process.exit_description())
         if superseded:
             raise Superseded(run.run_id)
-        return wrong or self._read_outcome(run, said["over"])
+        return failure or self._read_outcome(run, message["over"])
 
     def interrupt(self, run_id: str) -> None:
         if self._worker is not None:
@@ -199,51 +199,51 @@ class DbosEngine:
 
     def stop(self) -> None:
         self._stopping.set()
-        self._patience.stop()
+        self._writer.stop()
         if self._worker is not None:
             self._worker.process.end()
 
     def _message(self, run: RunRecord, path: Path) -> Document:
         with self._store.read() as tx:
             ids, forked = workflow_runs.lineage(tx, run)
-            behind = () if forked is None else workflow_runs.lineage(tx, forked)[0]
+            fork_source_ids = () if forked is None else workflow_runs.lineage(tx, forked)[0]
         return {
             "do": "run",
             "ids": list(ids),
-            "behind": list(behind),
+            "behind": list(fork_source_ids),
             "workflow": run.workflow,
             "input": run.input,
             "path": str(path),
-            "fresh": self._patience.write(partial(_may_start_anew, run=run)),
+            "fresh": self._writer.write(partial(_can_start_fresh, run=run)),
         }
 
-    def _read_outcome(self, run: RunRecord, over: Document) -> Document:
-        match over:
-            case {"unusable": str() as why}:
-                raise Unusable(why)
-            case {"left": str() as how}:
-                raise Died(how)
+    def _read_outcome(self, run: RunRecord, outcome: Document) -> Document:
+        match outcome:
+            case {"unusable": str() as reason}:
+                raise Unusable(reason)
+            case {"left": str() as description}:
+                raise Died(description)
             case {"cancelled": _}:
                 raise Superseded(run.run_id)
             case {"lost": _}:
-                self._patience.write(partial(workflow_steps.checkpoint, run=run, name=LOST))
+                self._writer.write(partial(workflow_steps.checkpoint, run=run, name=LOST))
                 return {"waits": LOST}
             case _:
-                return over
+                return outcome
 
 
-def _record(tx: Tx, *, run: RunRecord, said: Document) -> Document | None:
-    if "ask" in said:
-        return answer(tx, run=run, ask=said["ask"])
-    note = said["note"]
-    workflow_steps.record_state(tx, run, str(note["name"]), note["state"], note["error"])
+def _record(tx: Tx, *, run: RunRecord, message: Document) -> Document | None:
+    if "ask" in message:
+        return answer(tx, run=run, ask=message["ask"])
+    update = message["note"]
+    workflow_steps.record_state(tx, run, str(update["name"]), update["state"], update["error"])
     return None
 
 
-def _may_start_anew(tx: Tx, *, run: RunRecord) -> bool:
-    """Whether a run that DBOS does not know may start: none of its steps was done, or a person has allowed it."""
+def _can_start_fresh(tx: Tx, *, run: RunRecord) -> bool:
+    """Return True if a run unknown to DBOS can start: it has no completed steps, or an operator has approved it."""
     steps = workflow_steps.list_of(tx, run.run_id)
-    if any(one.name == LOST and one.state == "done" for one in steps):
+    if any(step.name == LOST and step.state == "done" for step in steps):
         workflow_steps.forget(tx, run, LOST)
         return True
-    return all(one.manual or one.state == "started" for one in steps)
+    return all(step.manual or step.state == "started" for step in steps)

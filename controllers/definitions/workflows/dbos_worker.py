@@ -1,7 +1,7 @@
-"""The worker of the engine on DBOS: one process, in which each run is a DBOS workflow and each step a DBOS step.
+"""The DBOS engine's worker process, which maps each run to a DBOS workflow and each step to a DBOS step.
 
-Workflow files run in runner processes, as with the other engine. A run that waits, or whose runner died, is cancelled
-in DBOS, which keeps its steps; it resumes only when the server asks for it.
+As with the store engine, workflow files execute in runner processes. A run that is waiting, or whose runner died, is
+cancelled in DBOS, which retains its steps. It resumes only when the server requests it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from rmctl.store.db.engine import database_url, open_workflow_file
 
 NAME = "rmctl"
 VERSION = "1"
-"""Of the stored format. By default DBOS uses a hash of the source, and ignores the runs of other releases."""
+"""The storage format version. DBOS defaults to a source hash, which would hide the runs of other releases."""
 QUEUE = "runs"
 POLL_SECONDS = 0.2
 GRACE_SECONDS = 4.0
@@ -39,9 +39,9 @@ AT_ONCE = 500
 UNDER_WAY = ["PENDING", "ENQUEUED"]
 BROKEN_FILE = 74
 Record = Callable[[str, Document], Document]
-"""Stores the result of a step under its name, or returns the one that is already stored."""
+"""Records a step's result under its name, or returns the previously recorded result."""
 FORKED = "rmctl.forked-from:"
-"""Prefix of the step that separates the copied steps of a fork from its own."""
+"""The prefix of the marker step that separates a fork's copied steps from its new ones."""
 
 
 class Worker:
@@ -50,13 +50,13 @@ class Worker:
     def __init__(self, channel: Channel, path: Path) -> None:
         self._channel = channel
         self._path = path
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._inbox: queue.SimpleQueue[Document] = queue.SimpleQueue()
         self._runs: dict[str, Run] = {}
         self._environment = Threads()
         self._ended = threading.Event()
-        self._outside = ThreadPoolExecutor(1)
-        """Calls DBOS outside of any workflow, where a call is not recorded as a step."""
+        self._external_executor = ThreadPoolExecutor(1)
+        """Makes DBOS calls outside any workflow context, so that they are not recorded as steps."""
 
     def run(self) -> None:
         signal.signal(signal.SIGTERM, lambda *_: self._inbox.put({"do": "stop"}))
@@ -67,8 +67,8 @@ class Worker:
         self._send({"loaded": NAME, "deadline": 0.0})
         self._sweep()
         while (message := self._inbox.get())["do"] != "stop":
-            self._do(message)
-        self._end()
+            self._handle(message)
+        self._shut_down()
         DBOS.destroy()
         engine.dispose()
 
@@ -78,8 +78,8 @@ class Worker:
             pass  # creates the file with write-ahead logging before DBOS opens it
         DBOS.migrate(url)
         client = DBOSClient(system_database_engine=engine, serializer=DBOSPortableJSONSerializer())
-        left = client.list_workflows(status=UNDER_WAY, load_input=False, load_output=False)
-        client.cancel_workflows([one.workflow_id for one in left])
+        unfinished = client.list_workflows(status=UNDER_WAY, load_input=False, load_output=False)
+        client.cancel_workflows([workflow.workflow_id for workflow in unfinished])
         client.destroy()
         DBOS(
             config={
@@ -94,51 +94,51 @@ class Worker:
         )
 
         @DBOS.workflow(name=NAME)
-        def carry(given: Document) -> Document:  # noqa: ARG001  DBOS stores the input, which `_begin` compares
-            kept_as = str(DBOS.workflow_id)
-            return self._carry(next(one for one in tuple(self._runs.values()) if one.kept_as == kept_as))
+        def carry(workflow_input: Document) -> Document:  # noqa: ARG001  stored by DBOS for `_begin` to compare
+            dbos_id = str(DBOS.workflow_id)
+            return self._execute(next(run for run in tuple(self._runs.values()) if run.kept_as == dbos_id))
 
         self._workflow = carry
         DBOS.launch()
         DBOS.register_queue(QUEUE, polling_interval_sec=POLL_SECONDS)
 
-    def _carry(self, run: Run) -> Document:
+    def _execute(self, run: Run) -> Document:
         run.begun = True
         try:
-            said = run.carry(self._list_steps(run.kept_as), _record, self._pool)
-            final = "result" in said or "failed" in said
+            outcome = run.carry(self._list_steps(run.kept_as), _record, self._pool)
+            final = "result" in outcome or "failed" in outcome
             if not final:
                 self._call_outside(DBOS.cancel_workflow, run.kept_as)
-        except Exception as error:  # noqa: BLE001  the file cannot be written: a new process retries
+        except Exception as error:  # noqa: BLE001  the database is not writable; a new process will retry
             print(f"{type(error).__name__}: {error}", flush=True)
             os._exit(BROKEN_FILE)
-        except BaseException:  # the run was cancelled in DBOS by somebody else
+        except BaseException:  # the run was cancelled externally in DBOS
             self._finish(run, {"left": "cancelled in DBOS"})
             raise
-        self._finish(run, said)
+        self._finish(run, outcome)
         if not final:
-            raise dbos_errors.DBOSWorkflowCancelledError("set aside")
-        return said
+            raise dbos_errors.DBOSWorkflowCancelledError("suspended")
+        return outcome
 
-    def _finish(self, run: Run, said: Document) -> None:
+    def _finish(self, run: Run, outcome: Document) -> None:
         self._runs.pop(run.id, None)
         self._ended.set()
-        run.report(said)
+        run.report(outcome)
 
     def _list_steps(self, run_id: str) -> list[str]:
-        found = self._call_outside(DBOS.list_workflow_steps, run_id, load_output=False)
-        return [one["function_name"] for one in sorted(found, key=lambda one: int(one["function_id"]))]
+        steps = self._call_outside(DBOS.list_workflow_steps, run_id, load_output=False)
+        return [step["function_name"] for step in sorted(steps, key=lambda step: int(step["function_id"]))]
 
-    def _call_outside(self, call: Any, *given: Any, **named: Any) -> Any:
-        return self._outside.submit(call, *given, **named).result()
+    def _call_outside(self, call: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._external_executor.submit(call, *args, **kwargs).result()
 
-    def _do(self, message: Document) -> None:
+    def _handle(self, message: Document) -> None:
         match message:
             case {"do": "run"}:
                 self._begin(Run(message, self._send, self._environment.monotonic))
-            case {"do": "answer", "run": str() as run_id, "answer": answer}:
+            case {"do": "answer", "run": str() as run_id, "answer": response}:
                 if run_id in self._runs:
-                    self._runs[run_id].receive_answer(answer)
+                    self._runs[run_id].receive_answer(response)
             case {"do": "cancel", "run": str() as run_id}:
                 if run_id in self._runs:
                     self._runs[run_id].interrupt()
@@ -148,77 +148,77 @@ class Worker:
                 DBOS.delete_workflows(list(map(str, ids)))
 
     def _begin(self, run: Run) -> None:
-        """Start or resume a run, after comparing its input with the stored one, which DBOS itself does not do."""
-        found = _find_first(run.ids)
-        same = found is not None and _fingerprint(found.input) == run.fingerprint
-        mine = found is not None and found.workflow_id == run.id
-        if mine and not same:
-            run.report({"interrupted": "DBOS holds another input under this id"})
-        elif mine and found.status == "ERROR":
-            run.report({"interrupted": f"DBOS holds an error: {found.error}"})
-        elif same and found.status == "SUCCESS":
-            run.report(found.output or {})
-        elif same and found.status != "ERROR":
-            self._resume(run, found.workflow_id)
-        elif same:
-            run.behind = [found.workflow_id]
-            self._start(run, found.workflow_id)
+        """Start or resume a run, first checking that its input matches the stored input, which DBOS does not do."""
+        stored = _find_first(run.ids)
+        same_input = stored is not None and _fingerprint(stored.input) == run.fingerprint
+        same_id = stored is not None and stored.workflow_id == run.id
+        if same_id and not same_input:
+            run.report({"interrupted": "DBOS has a different input stored for this run ID"})
+        elif same_id and stored.status == "ERROR":
+            run.report({"interrupted": f"DBOS recorded an error: {stored.error}"})
+        elif same_input and stored.status == "SUCCESS":
+            run.report(stored.output or {})
+        elif same_input and stored.status != "ERROR":
+            self._resume(run, stored.workflow_id)
+        elif same_input:
+            run.behind = [stored.workflow_id]
+            self._start(run, stored.workflow_id)
         else:
-            behind = _find_first(run.behind)
-            if behind is not None and _fingerprint(behind.input) == run.fingerprint:
-                self._start(run, behind.workflow_id)
+            fork_source = _find_first(run.behind)
+            if fork_source is not None and _fingerprint(fork_source.input) == run.fingerprint:
+                self._start(run, fork_source.workflow_id)
             elif run.fresh:
                 run.behind = []
                 self._start(run, None)
             else:
                 run.report({"lost": True})
 
-    def _resume(self, run: Run, kept_as: str) -> None:
-        run.kept_as = kept_as
+    def _resume(self, run: Run, dbos_id: str) -> None:
+        run.kept_as = dbos_id
         self._runs[run.id] = run
-        DBOS.resume_workflow(kept_as, queue_name=QUEUE)
+        DBOS.resume_workflow(dbos_id, queue_name=QUEUE)
 
-    def _start(self, run: Run, behind: str | None) -> None:
+    def _start(self, run: Run, fork_source_id: str | None) -> None:
         self._runs[run.id] = run
         with SetWorkflowID(run.id):
-            if behind is None:
+            if fork_source_id is None:
                 DBOS.start_workflow(self._workflow, run.given)
             else:
-                step = len(DBOS.list_workflow_steps(behind, load_output=False)) + 1
-                DBOS.fork_workflow(behind, step, application_version=VERSION, queue_name=QUEUE)
+                step = len(DBOS.list_workflow_steps(fork_source_id, load_output=False)) + 1
+                DBOS.fork_workflow(fork_source_id, step, application_version=VERSION, queue_name=QUEUE)
 
     def _sweep(self) -> None:
-        """Send the ids of all stored runs to the server, which answers with those to delete."""
-        ids = [one.workflow_id for one in DBOS.list_workflows(load_input=False, load_output=False)]
+        """Send all stored run IDs to the server, which replies with the IDs to delete."""
+        ids = [workflow.workflow_id for workflow in DBOS.list_workflows(load_input=False, load_output=False)]
         for start in range(0, len(ids), AT_ONCE):
             self._send({"known": ids[start : start + AT_ONCE]})
 
-    def _end(self) -> None:
-        """Interrupt all runs before DBOS stops, which could otherwise store them as failed."""
+    def _shut_down(self) -> None:
+        """Interrupt all runs before shutting down DBOS, which might otherwise record them as failed."""
         self._pool.close()
         clock = self._environment.monotonic
         for now in (False, True):
-            under_way = [one for one in tuple(self._runs.values()) if one.begun]
-            for run in under_way:
+            active = [run for run in tuple(self._runs.values()) if run.begun]
+            for run in active:
                 run.interrupt(now=now)
-            over = clock() + GRACE_SECONDS
-            while any(one.id in self._runs for one in under_way) and (left := over - clock()) > 0:
-                self._ended.wait(left)
+            deadline = clock() + GRACE_SECONDS
+            while any(run.id in self._runs for run in active) and (remaining := deadline - clock()) > 0:
+                self._ended.wait(remaining)
                 self._ended.clear()
 
     def _send(self, message: Document) -> None:
-        with self._sending:
+        with self._send_lock:
             self._channel.send(message)
 
 
 def _record(name: str, result: Document) -> Document:
-    found: Document = DBOS.run_step({"name": name}, lambda: result)
-    return found
+    recorded: Document = DBOS.run_step({"name": name}, lambda: result)
+    return recorded
 
 
 def _find_first(ids: Sequence[str]) -> Any:
-    """The stored workflow with the first of these ids that DBOS knows."""
-    return next((found for one in ids if (found := DBOS.get_workflow_status(one)) is not None), None)
+    """Return the stored workflow for the first of these IDs that DBOS knows, or None."""
+    return next((status for run_id in ids if (status := DBOS.get_workflow_status(run_id)) is not None), None)
 
 
 def _fingerprint(stored_input: Any) -> str:
@@ -243,13 +243,13 @@ def main(argv: list[str]) -> None:
 
 
 class Run:
-    """One execution of a run, as the server requested it."""
+    """A single execution of a run, as requested by the server."""
 
     def __init__(self, message: Document, send: Callable[[Document], None], clock: Callable[[], float]) -> None:
         self.ids: list[str] = message["ids"]
         self.id = self.ids[0]
         self.kept_as = self.id
-        """The id under which DBOS stores it: a new attempt continues the interrupted one under its id."""
+        """The run's ID in DBOS. A new attempt resumes the interrupted one under the original ID."""
         self.behind: list[str] = message["behind"]
         self.given: Document = {"workflow": message["workflow"], "input": message["input"]}
         self.fresh = bool(message["fresh"])
@@ -257,9 +257,9 @@ class Run:
         self._path = Path(message["path"])
         self._send = send
         self._clock = clock
-        self._known: dict[str, Document] = {}
+        self._recorded: dict[str, Document] = {}
         self._manual: set[str] = set()
-        self._answers: queue.SimpleQueue[Document | None] = queue.SimpleQueue()
+        self._responses: queue.SimpleQueue[Document | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._cancelled = False
         self._runner: Process | None = None
@@ -268,24 +268,24 @@ class Run:
     def fingerprint(self) -> str:
         return fingerprint(self.given)
 
-    def report(self, said: Document) -> None:
-        self._send({"run": self.id, "over": said})
+    def report(self, outcome: Document) -> None:
+        self._send({"run": self.id, "over": outcome})
 
-    def receive_answer(self, answer: Document) -> None:
-        """The server's answer to the last request."""
-        self._answers.put(answer)
+    def receive_answer(self, response: Document) -> None:
+        """Deliver the server's response to the last request."""
+        self._responses.put(response)
 
     def interrupt(self, *, now: bool = False) -> None:
-        """Interrupt the execution; `now` kills the runner without asking it to stop."""
+        """Interrupt the execution. With `now`, kill the runner without a grace period."""
         with self._lock:
             self._cancelled = True
             runner = self._runner
-        self._answers.put(None)
+        self._responses.put(None)
         if runner is not None:
             runner.end(now=True) if now else runner.interrupt()
 
     def carry(self, recorded: Sequence[str], record: Record, pool: RunnerPool) -> Document:
-        """Execute the run. It has ended with `result` or `failed`, and may be resumed after any other answer."""
+        """Execute the run. An outcome with `result` or `failed` is final, and any other can be resumed."""
         self._replay(recorded, record)
         try:
             runner = pool.take(self._path, source(self._path).digest)
@@ -294,7 +294,7 @@ class Run:
         assert isinstance(runner, Process)
         try:
             self._attach(runner)
-            said = converse(runner, self.given["input"], lambda ask: self._answer(ask, record), self._clock)
+            outcome = converse(runner, self.given["input"], lambda ask: self._handle_request(ask, record), self._clock)
         except MalformedMessage as error:
             pool.retire(runner, now=True)
             return {"failed": f"the workflow sent {error}"}
@@ -307,8 +307,8 @@ class Run:
         finally:
             with self._lock:
                 self._runner = None
-        pool.give_back(runner, said)
-        return without(said, "spent", "busy")
+        pool.give_back(runner, outcome)
+        return without(outcome, "spent", "busy")
 
     def _attach(self, runner: Process) -> None:
         with self._lock:
@@ -317,46 +317,46 @@ class Run:
             self._runner = runner
 
     def _replay(self, recorded: Sequence[str], record: Record) -> None:
-        """Read all recorded steps in their order, so that DBOS numbers the next step correctly."""
-        mark = [f"{FORKED}{one}" for one in self.behind[:1]]
-        for name in [*recorded, *(one for one in mark if one not in recorded)]:
-            found = record(name, {})
-            if name.startswith(FORKED):  # a fork reuses the steps that are done, and retries those that failed
-                self._known = {key: one for key, one in self._known.items() if "error" not in one}
+        """Replay all recorded steps in order, so that DBOS numbers the next step correctly."""
+        markers = [f"{FORKED}{source_id}" for source_id in self.behind[:1]]
+        for name in [*recorded, *(marker for marker in markers if marker not in recorded)]:
+            result = record(name, {})
+            if name.startswith(FORKED):  # a fork reuses completed steps and retries failed ones
+                self._recorded = {key: entry for key, entry in self._recorded.items() if "error" not in entry}
             else:
-                self._known[name] = found
-        for name, found in self._known.items():
-            self._note(name, found)
+                self._recorded[name] = result
+        for name, result in self._recorded.items():
+            self._report_step(name, result)
 
-    def _answer(self, ask: Document, record: Record) -> Document:
+    def _handle_request(self, ask: Document, record: Record) -> Document:
         match ask:
-            case {"step": "begin", "name": str() as name, "manual": False} if name in self._known:
-                found = self._known[name]
-                if "error" in found:
-                    return {"next": "failed", "error": found["error"]}
-                return {"next": "done", "result": found.get("result")}
+            case {"step": "begin", "name": str() as name, "manual": False} if name in self._recorded:
+                recorded = self._recorded[name]
+                if "error" in recorded:
+                    return {"next": "failed", "error": recorded["error"]}
+                return {"next": "done", "result": recorded.get("result")}
             case {"step": "begin", "name": str() as name, "manual": False}:
-                self._note(name, None)
+                self._report_step(name, None)
                 return {"next": "run"}
             case {"step": "end", "name": str() as name} if name not in self._manual:
-                result: Document = {key: one for key, one in ask.items() if key in ("result", "error")}
-                self._known[name] = record(name, result)
-                self._note(name, result)
+                result: Document = {key: value for key, value in ask.items() if key in ("result", "error")}
+                self._recorded[name] = record(name, result)
+                self._report_step(name, result)
                 return {"next": "ok"}
             case {"step": "begin" | "checkpoint", "name": str() as name}:
-                self._manual.add(name)  # the server keeps the steps that only a person may repeat
+                self._manual.add(name)  # the server tracks manual steps, which only an operator can retry
         return self._ask_server(ask)
 
     def _ask_server(self, ask: Document) -> Document:
         self._send({"run": self.id, "ask": ask})
-        answer = self._answers.get()
-        if answer is None:
+        response = self._responses.get()
+        if response is None:
             raise ConnectionClosed("interrupted")
-        return answer
+        return response
 
-    def _note(self, name: str, found: Document | None) -> None:
-        state = "started" if found is None else "failed" if "error" in found else "done"
-        error: Any = None if found is None else found.get("error")
+    def _report_step(self, name: str, result: Document | None) -> None:
+        state = "started" if result is None else "failed" if "error" in result else "done"
+        error: Any = None if result is None else result.get("error")
         self._send({"run": self.id, "note": {"name": name, "state": state, "error": error}})
 
 

@@ -1,4 +1,4 @@
-"""The workflow engine on the store: each step of a run is a row, written before and after the step runs."""
+"""The store-backed workflow engine, which records each step in a row before and after it runs."""
 
 from __future__ import annotations
 
@@ -21,42 +21,42 @@ from rmctl.store.store import Store
 
 
 class Died(Exception):
-    """The process of a run has died. Steps that are on record are kept."""
+    """A run's process died. Its recorded steps are preserved."""
 
 
 class WorkflowEngine(Protocol):
-    """Executes runs for a RunScheduler, and keeps the results of their steps."""
+    """Executes runs for a RunScheduler and stores their step results."""
 
     name: str
-    """Stored with each run, so that the same engine continues it."""
+    """Stored with each run, so that the run is resumed by the same engine."""
 
     def ready(self, report: Callable[[str], None]) -> bool:
-        """Wait until runs can be executed, calling `report` with the reason. False if the engine stops meanwhile."""
+        """Block until the engine is ready, passing any reason for delay to `report`. Return False if it is stopped."""
         ...
 
     def carry(self, run: RunRecord, path: Path) -> Document:
-        """Execute a run to its end, or to where it waits: `result`, `failed`, `waits` or `interrupted`.
+        """Execute a run until it finishes or has to wait. Return `result`, `failed`, `waits` or `interrupted`.
 
-        Raises Died, Superseded, Unusable.
+        Raises RunProcessDied, Superseded or InvalidDefinition.
         """
         ...
 
     def interrupt(self, run_id: str) -> None: ...
     def stop(self) -> None:
-        """Interrupt all runs. The next server continues them."""
+        """Interrupt all runs. They resume when the server next starts."""
         ...
 
 
 class StoreEngine:
-    """Executes runs in runner processes of the pool."""
+    """Executes runs in the pool's runner processes."""
 
     name = "store"
 
     def __init__(self, store: Store, environment: Environment, pool: RunnerPool) -> None:
-        self._patience = RetryingWriter(store, environment)
+        self._writer = RetryingWriter(store, environment)
         self._clock = environment.monotonic
         self._pool = pool
-        self._at_work: dict[str, Process] = {}
+        self._running: dict[str, Process] = {}
 
     def ready(self, _report: Callable[[str], None]) -> bool:
         return True
@@ -64,9 +64,9 @@ class StoreEngine:
     def carry(self, run: RunRecord, path: Path) -> Document:
         runner = self._pool.take(path, source(path).digest)
         assert isinstance(runner, Process)
-        self._at_work[run.run_id] = runner
+        self._running[run.run_id] = runner
         try:
-            said = converse(runner, run.input, partial(self._answer, run), self._clock)
+            outcome = converse(runner, run.input, partial(self._handle_request, run), self._clock)
         except MalformedMessage as error:
             self._pool.retire(runner, now=True)
             return {"failed": f"the workflow sent {error}"}
@@ -76,26 +76,26 @@ class StoreEngine:
                 raise Died(runner.exit_description()) from error
             raise
         finally:
-            self._at_work.pop(run.run_id, None)
-        self._pool.give_back(runner, said)
-        return said
+            self._running.pop(run.run_id, None)
+        self._pool.give_back(runner, outcome)
+        return outcome
 
     def interrupt(self, run_id: str) -> None:
-        runner = self._at_work.get(run_id)
+        runner = self._running.get(run_id)
         if runner is not None:
             runner.interrupt()
 
     def stop(self) -> None:
-        self._patience.stop()
-        for run_id in tuple(self._at_work):
+        self._writer.stop()
+        for run_id in tuple(self._running):
             self.interrupt(run_id)
 
-    def _answer(self, run: RunRecord, ask: Document) -> Document:
-        return self._patience.write(partial(answer, run=run, ask=ask))
+    def _handle_request(self, run: RunRecord, ask: Document) -> Document:
+        return self._writer.write(partial(answer, run=run, ask=ask))
 
 
 def answer(tx: Tx, *, run: RunRecord, ask: Document) -> Document:
-    """Answer a request about a step from its record. Raises Superseded, and MalformedMessage for an invalid request."""
+    """Handle a runner's step request. Raises Superseded, or MalformedMessage if the request is invalid."""
     match ask:
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
             return _next_action(workflow_steps.begin(tx, run, name, manual=manual))
@@ -110,14 +110,14 @@ def answer(tx: Tx, *, run: RunRecord, ask: Document) -> Document:
     return {"next": "ok"}
 
 
-def _next_action(found: StepRecord | workflow_steps.Next) -> Document:
-    if isinstance(found, StepRecord):
-        return {"next": found.state, "result": found.result, "error": found.error}
-    return {"next": found}
+def _next_action(step: StepRecord | workflow_steps.Next) -> Document:
+    if isinstance(step, StepRecord):
+        return {"next": step.state, "result": step.result, "error": step.error}
+    return {"next": step}
 
 
 class Runner(Protocol):
-    """As `Process`."""
+    """The subset of `RunnerProcess` that a workflow run uses."""
 
     @property
     def deadline(self) -> float: ...
@@ -126,20 +126,20 @@ class Runner(Protocol):
 
 
 def converse(
-    runner: Runner, given: Document, answer: Callable[[Document], Document], clock: Callable[[], float]
+    runner: Runner, run_input: Document, handle: Callable[[Document], Document], clock: Callable[[], float]
 ) -> Document:
-    """Run a workflow and answer its requests until it sends `result`, `failed` or `waits`.
+    """Run a workflow, serving its requests until it sends `result`, `failed` or `waits`.
 
-    With `spent` the runner cannot be reused. Raises ConnectionClosed.
+    If the outcome includes `spent`, the runner cannot be reused. Raises ConnectionClosed.
     """
-    until = clock() + runner.deadline
-    runner.channel.send({"do": "workflow", "input": given})
+    deadline = clock() + runner.deadline
+    runner.channel.send({"do": "workflow", "input": run_input})
     while True:
-        said = runner.channel.receive(max(until - clock(), 0.0))
-        if said is None:
-            return {"failed": f"timed out: not finished after {runner.deadline:g} s", "spent": True}
-        if "cancelled" in said:
+        message = runner.channel.receive(max(deadline - clock(), 0.0))
+        if message is None:
+            return {"failed": f"timed out after {runner.deadline:g} s", "spent": True}
+        if "cancelled" in message:
             raise ConnectionClosed("interrupted")
-        if not isinstance(said.get("ask"), dict):
-            return said
-        runner.channel.send(answer(said["ask"]))
+        if not isinstance(message.get("ask"), dict):
+            return message
+        runner.channel.send(handle(message["ask"]))

@@ -1,4 +1,4 @@
-"""The kind `pull-request`: repairs failed checks, waits for approvals, and merges the expected head."""
+"""The `pull-request` kind, which repairs failed checks, waits for approvals and merges the expected head."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ from rmctl.resources import deletion
 
 
 class PullRequestSpec(Spec):
-    """The pull request, the head to merge, and the conditions for the merge."""
+    """A pull request, the head commit to merge, and the requirements for merging it."""
 
     repository: str = Field(pattern=r"^[A-Za-z0-9_.-]+/[A-Za-z0-9_.-]+$", description="The repository, as OWNER/NAME.")
-    number: int = Field(ge=1, description="The number of the pull request.")
+    number: int = Field(ge=1, description="The pull request number.")
     expected_head_sha: str = Field(
         pattern=r"^[0-9a-f]{40}$", description="The commit to merge. Any other head blocks the merge."
     )
     merge_method: Literal["merge", "squash", "rebase"] = Field(default="squash", description="GitHub's merge method.")
     require_checks: Literal["all"] | tuple[str, ...] = Field(
         default="all",
-        description="The check runs that must pass: `all` that exist at the time, which may be none, or a list of "
-        "names, where a missing check counts as pending. Checks that share a name must all pass. Commit statuses "
-        "are ignored.",
+        description="The check runs that must pass. `all` means every check run that currently exists, which may be "
+        "none. In a list of names, a missing check counts as pending. Checks that share a name must all pass. Commit "
+        "statuses are ignored.",
     )
     require_approvals: int = Field(
         default=1,
         ge=0,
         le=100,
-        description="The number of approvals of this commit by reviewers with write access. A request for changes "
-        "from one of them blocks the merge.",
+        description="The number of approvals that this commit needs from reviewers with write access. A change request "
+        "from any such reviewer blocks the merge.",
     )
     workflow: str = Field(
         default="repair-pull-request",
@@ -55,7 +55,7 @@ class PullRequestSpec(Spec):
         "reruns the failed GitHub Actions jobs.",
     )
     max_repairs: int = Field(default=3, ge=0, le=100, description="The maximum number of repairs per commit.")
-    poll_seconds: float = Field(default=30, ge=1, le=86_400, description="The interval at which GitHub is polled.")
+    poll_seconds: float = Field(default=30, ge=1, le=86_400, description="How often to poll GitHub, in seconds.")
     credential: str = Field(
         default="GITHUB_TOKEN",
         description="The server's environment variable that holds the token. List it in `definitions.passEnvironment`.",
@@ -68,7 +68,7 @@ class PullRequestSpec(Spec):
 
 
 class PullRequestStatus(Occupied):
-    """The state of the pull request at the last reconcile."""
+    """The pull request's state as of the last reconcile."""
 
     phase: Literal["observing", "waiting", "repairing", "reviewing", "merging", "merged", "blocked"] = Field(
         default="observing", description="The current step. The Ready condition has the details."
@@ -80,18 +80,18 @@ class PullRequestStatus(Occupied):
     )
     approvals: int = Field(default=0, description="The number of approvals of the expected commit.")
     repairs: int = Field(default=0, description="The number of finished repairs of the head commit.")
-    refusals: int = Field(default=0, description="The number of merge attempts that GitHub refused.")
+    refusals: int = Field(default=0, description="The number of merge attempts that GitHub rejected.")
     verdict: Verdict | None = Field(default=None, description="The result of the latest review.")
 
 
 PullRequest = Resource[PullRequestSpec, PullRequestStatus]
 BLOCKED_SECONDS = 300.0
-"""Between two passes over a pull request that needs a person, in case the problem was solved."""
-TEMPORARY = ("409", "405: Base branch was modified")
+"""The polling interval for a blocked pull request, in case the problem has been fixed."""
+TRANSIENT_ERRORS = ("409", "405: Base branch was modified")
 PHASES = {"Repairing": "repairing", "Reviewing": "reviewing"}
 CANCEL_SECONDS = 5.0
-"""The time that a cancelled run has to end before its worktree is removed."""
-WORKTREE = "pull-request/worktree"
+"""The grace period for a cancelled run to exit before its worktree is removed."""
+WORKTREE_FINALIZER = "pull-request/worktree"
 
 
 @resource_manager("pull-request", spec=PullRequestSpec, status=PullRequestStatus, deadline=600)
@@ -103,11 +103,11 @@ async def reconcile(ctx: Context, resource: PullRequest) -> Result:
         except RateLimited as limit:
             return ctx.requeue_after(limit.after, conditions=[condition_false("Ready", "RateLimited", str(limit))])
         except NotAuthorised as error:
-            return block(ctx, resource.status, "NotAuthorised", f"GitHub refuses the credential: {error}")
+            return block(ctx, resource.status, "NotAuthorised", f"GitHub rejected the credential: {error}")
 
 
 async def step(ctx: Context, resource: PullRequest, github: GitHub) -> Result:
-    """Do the next thing that the pull request needs."""
+    """Advance the pull request by one step."""
     spec, status = resource.spec, resource.status
     await settle_old_merges(ctx, resource, github)
     if resource.deleting:
@@ -119,16 +119,16 @@ async def step(ctx: Context, resource: PullRequest, github: GitHub) -> Result:
     if pull.merged:
         if merge_key(resource) in ctx.effects.open:
             await ensure_merged(ctx, resource, github)
-        done = status.model_copy(update={"phase": "merged", "merge_sha": pull.merge_sha})
+        merged_status = status.model_copy(update={"phase": "merged", "merge_sha": pull.merge_sha})
         return await settle_without_worktree(
-            ctx, resource, done, condition_true("Ready", "Merged", f"is merged as {pull.merge_sha[:12]}")
+            ctx, resource, merged_status, condition_true("Ready", "Merged", f"was merged as {pull.merge_sha[:12]}")
         )
     if pull.closed:
-        return block(ctx, status, "Closed", "was closed without a merge")
+        return block(ctx, status, "Closed", "was closed without being merged")
     if pull.head_sha != spec.expected_head_sha:
-        words = f"the head is {pull.head_sha[:12]}, expected {spec.expected_head_sha[:12]}: apply the new one"
-        moved = condition_false("HeadValid", "HeadChanged", words)
-        return block(ctx, status, "HeadChanged", words, moved)
+        message = f"the head is {pull.head_sha[:12]}, not {spec.expected_head_sha[:12]}: update expectedHeadSha"
+        head_changed = condition_false("HeadValid", "HeadChanged", message)
+        return block(ctx, status, "HeadChanged", message, head_changed)
     if status.strays(place_of(resource)):
         return await settle_without_worktree(
             ctx, resource, status, condition_false("Ready", "Observing", "replacing its worktree")
@@ -139,71 +139,71 @@ async def step(ctx: Context, resource: PullRequest, github: GitHub) -> Result:
 async def proceed(
     ctx: Context, resource: PullRequest, status: PullRequestStatus, github: GitHub, *, mergeable: bool | None
 ) -> Result:
-    """With the expected head: wait for checks and approvals, or repair them, then merge."""
+    """Once the head matches, wait for checks and approvals, repair any failed checks, and merge."""
     spec, valid = resource.spec, condition_true("HeadValid", "Matches")
     required = None if spec.require_checks == "all" else spec.require_checks
     checks = await github.checks(spec.repository, spec.expected_head_sha, required)
-    counted = {name: len(getattr(checks, name)) for name in ("passed", "failed", "pending")}
-    status = status.model_copy(update={"checks": counted})
+    counts = {name: len(getattr(checks, name)) for name in ("passed", "failed", "pending")}
+    status = status.model_copy(update={"checks": counts})
     if checks.failed:
         failed = f"failed: {', '.join(checks.failed)}"
         running = (await github.checks(spec.repository, spec.expected_head_sha)).pending
         if running and status.run is None:
-            words = f"{failed}; waiting for {', '.join(running)} before the repair"
-            return wait(ctx, resource, status, "ChecksPending", words, valid)
+            message = f"{failed}; waiting for {', '.join(running)} before the repair"
+            return wait(ctx, resource, status, "ChecksPending", message, valid)
         return await repair(ctx, resource, status, failed, valid)
     if checks.pending:
-        words = f"waiting for {', '.join(checks.pending)}"
+        message = f"waiting for {', '.join(checks.pending)}"
         running = (await github.checks(spec.repository, spec.expected_head_sha)).pending
         missing = sorted(set(checks.pending) - set(running))
         if missing:
-            words += f"; there is no check run {', '.join(missing)} yet, and commit statuses do not count"
-        return wait(ctx, resource, status, "ChecksPending", words, valid)
+            message += f"; no check run named {', '.join(missing)} exists yet (commit statuses are ignored)"
+        return wait(ctx, resource, status, "ChecksPending", message, valid)
     approvals = await github.approvals(spec.repository, spec.number, spec.expected_head_sha)
     status = status.model_copy(update={"approvals": approvals})
     if spec.review is not None:
-        given = await review(ctx, resource, status, spec.review, valid)
-        if isinstance(given, Result):
-            return given
-        status = given
+        reviewed = await review(ctx, resource, status, spec.review, valid)
+        if isinstance(reviewed, Result):
+            return reviewed
+        status = reviewed
     if approvals < spec.require_approvals:
-        words = f"has {approvals} of {spec.require_approvals} approvals"
-        return wait(ctx, resource, status, "ApprovalPending", words, valid)
+        message = f"has {approvals} of {spec.require_approvals} approvals"
+        return wait(ctx, resource, status, "ApprovalPending", message, valid)
     if mergeable is False:
-        return block(ctx, status, "Conflict", "has conflicts: resolve them in the branch", valid)
+        return block(ctx, status, "Conflict", "has merge conflicts: resolve them in the branch", valid)
     merge = await ensure_merged(ctx, resource, github)
     if merge.state == "rejected":
         status = status.model_copy(update={"refusals": status.refusals + 1})
-        words = f"the merge was refused: {merge.error}"
-        if merge.error.startswith(TEMPORARY if mergeable else ("409", "405")):
-            return wait(ctx, resource, status, "Merging", words, valid)
-        return block(ctx, status, "MergeRejected", words, valid)
+        message = f"the merge was rejected: {merge.error}"
+        if merge.error.startswith(TRANSIENT_ERRORS if mergeable else ("409", "405")):
+            return wait(ctx, resource, status, "Merging", message, valid)
+        return block(ctx, status, "MergeRejected", message, valid)
     merging = status.model_copy(update={"phase": "merging"})
     return ctx.requeue(merging, conditions=[condition_false("Ready", "Merging", "is being merged"), valid])
 
 
 async def ensure_merged(ctx: Context, resource: PullRequest, github: GitHub) -> Effect:
-    """Merge the expected head, once for each generation of the spec."""
+    """Merge the expected head, at most once per spec generation."""
     spec, head = resource.spec, resource.spec.expected_head_sha
-    made: Effect = await ctx.effects.ensure(
+    effect: Effect = await ctx.effects.ensure(
         key=merge_key(resource),
         kind="github-merge",
         request={"repository": spec.repository, "number": spec.number, "expectedHeadSha": head},
         observe=lambda: github.observe_merge(spec.repository, spec.number),
         apply=lambda: github.merge(spec.repository, spec.number, head, spec.merge_method),
     )
-    return made
+    return effect
 
 
 def merge_key(resource: PullRequest) -> str:
-    """The key of the merge. It holds the whole request, so that its result can be found after the spec has changed."""
+    """Return the merge's effect key. It encodes the whole request, so the result can be found after a spec change."""
     spec = resource.spec
-    where = f"{spec.repository}:{spec.number}:{resource.status.refusals}"
-    return f"merge:{resource.metadata.generation}:{spec.expected_head_sha}:{where}"
+    target = f"{spec.repository}:{spec.number}:{resource.status.refusals}"
+    return f"merge:{resource.metadata.generation}:{spec.expected_head_sha}:{target}"
 
 
 async def settle_old_merges(ctx: Context, resource: PullRequest, github: GitHub) -> None:
-    """Find the results of merges for older specs, and cancel those that were not made."""
+    """Resolve the open merge effects of older specs, cancelling any that were not applied."""
     for key in sorted(ctx.effects.open):
         if key.startswith("merge:") and (key != merge_key(resource) or resource.deleting):
             _, _, head, repository, number, _ = key.split(":")
@@ -212,7 +212,7 @@ async def settle_old_merges(ctx: Context, resource: PullRequest, github: GitHub)
                 kind="github-merge",
                 request={"repository": repository, "number": int(number), "expectedHeadSha": head},
                 observe=partial(github.observe_merge, repository, int(number)),
-                apply=lambda: Rejected("cancelled: the spec has changed or was deleted", "cancelled"),
+                apply=lambda: Rejected("cancelled: the spec changed or the resource was deleted", "cancelled"),
             )
 
 
@@ -222,32 +222,34 @@ async def repair(
     """Start the next repair or wait for the current one, up to `maxRepairs`."""
     spec, repairs = resource.spec, status.repairs
     if repairs >= spec.max_repairs:
-        return block(ctx, status, "RepairsExhausted", f"checks still fail after {repairs} repairs; {failed}", valid)
+        return block(
+            ctx, status, "RepairsExhausted", f"checks are still failing after {repairs} repairs; {failed}", valid
+        )
     key = f"repair:{spec.repository}:{spec.number}:{status.head_sha}:{repairs + 1}"
     if status.run is None:
         ctx.event("ChecksFailed", failed, "Warning")
-    given = await ensure_run(ctx, resource, status, key, spec.workflow, failed, valid)
-    if isinstance(given, Result):
-        return given
-    status, run = given.status, given.run
+    started = await ensure_run(ctx, resource, status, key, spec.workflow, failed, valid)
+    if isinstance(started, Result):
+        return started
+    status, run = started.status, started.run
     if status.run is None:
         status = status.model_copy(update={"repairs": repairs + 1})
         return wait(ctx, resource, status, "ChecksPending", f"repair {repairs + 1} {run.state}; {failed}", valid)
-    words = f"repair {repairs + 1} of {spec.max_repairs} is {run.state}; {failed}"
-    return wait(ctx, resource, status, "Repairing", words, valid)
+    message = f"repair {repairs + 1} of {spec.max_repairs} is {run.state}; {failed}"
+    return wait(ctx, resource, status, "Repairing", message, valid)
 
 
 async def review(
     ctx: Context, resource: PullRequest, status: PullRequestStatus, workflow: str, valid: Condition
 ) -> PullRequestStatus | Result:
-    """The status with an approving verdict, or a result if there is none yet."""
+    """Return the updated status if the review approved the commit. Otherwise return the reconcile's result."""
     key = f"review:{resource.metadata.generation}:{status.head_sha}"
     verdict = status.verdict
     if verdict is None or verdict.key != key:
-        given = await ensure_run(ctx, resource, status, key, workflow, "its review", valid)
-        if isinstance(given, Result):
-            return given
-        status, run = given.status, given.run
+        started = await ensure_run(ctx, resource, status, key, workflow, "review pending", valid)
+        if isinstance(started, Result):
+            return started
+        status, run = started.status, started.run
         if status.run is not None:
             return wait(ctx, resource, status, "Reviewing", f"{workflow} is {run.state}", valid)
         verdict = verdict_of(run, workflow)
@@ -256,29 +258,37 @@ async def review(
 
 
 async def ensure_run(
-    ctx: Context, resource: PullRequest, status: PullRequestStatus, key: str, workflow: str, why: str, valid: Condition
+    ctx: Context,
+    resource: PullRequest,
+    status: PullRequestStatus,
+    key: str,
+    workflow: str,
+    detail: str,
+    valid: Condition,
 ) -> Begun[PullRequestStatus] | Result:
-    """The run for this head, or a result while it cannot start yet."""
+    """Return the run for this head, or the reconcile's result if the run cannot start yet."""
     spec, place, head = resource.spec, place_of(resource), resource.spec.expected_head_sha
-    given = {"repository": spec.repository, "number": spec.number, "headSha": head, "credential": spec.credential}
+    run_input = {"repository": spec.repository, "number": spec.number, "headSha": head, "credential": spec.credential}
     if place is not None:
-        given["worktree"] = place.path
+        run_input["worktree"] = place.path
     reason = "Reviewing" if key.startswith("review:") else "Repairing"
     try:
-        made = await begun(ctx, status, Asked(key=key, workflow=workflow, input=given), place, head)
+        outcome = await begun(ctx, status, Asked(key=key, workflow=workflow, input=run_input), place, head)
     except NoWorkflow as error:
         status = status.model_copy(update={"run": None})
-        return block(ctx, status, "NoWorkflow", f"{error}; {why}", valid)
-    if isinstance(made, Begun):
-        return made
-    if made.reason == "Unusable":
-        return block(ctx, made.status, "CheckoutUnusable", f"spec.checkout: {made.words}", valid)
-    ready = condition_false("Ready", made.reason or reason, f"{made.words}; {why}" if made.words else why)
-    return later(resource, WORKTREE, made, ready, valid)
+        return block(ctx, status, "NoWorkflow", f"{error}; {detail}", valid)
+    if isinstance(outcome, Begun):
+        return outcome
+    if outcome.reason == "Unusable":
+        return block(ctx, outcome.status, "CheckoutUnusable", f"spec.checkout: {outcome.words}", valid)
+    ready = condition_false(
+        "Ready", outcome.reason or reason, f"{outcome.words}; {detail}" if outcome.words else detail
+    )
+    return later(resource, WORKTREE_FINALIZER, outcome, ready, valid)
 
 
 def place_of(resource: PullRequest) -> Place | None:
-    """The place of the worktree, under a unique name; None without a checkout."""
+    """Return a unique location for the worktree, or None if there is no checkout."""
     spec, metadata = resource.spec, resource.metadata
     if spec.checkout is None:
         return None
@@ -289,7 +299,7 @@ def place_of(resource: PullRequest) -> Place | None:
 
 
 async def clean_up(ctx: Context, resource: PullRequest) -> Result:
-    """Remove the worktree of a deleted resource, once its cancelled runs have had time to end."""
+    """Remove a deleted resource's worktree, once its cancelled runs have had time to exit."""
     status = resource.status
     seconds = (resource.metadata.deletion_timestamp or 0.0) + CANCEL_SECONDS - ctx.clock.now()
     if status.worktree is not None and status.has_begun and seconds > 0:
@@ -304,27 +314,27 @@ async def settle_without_worktree(
     """Remove the worktree if there is one, then settle."""
     removal = await vacated(ctx, status)
     if not removal.words:
-        return ctx.settled(status, conditions=[ready], finalizers=kept(resource, WORKTREE, status))
+        return ctx.settled(status, conditions=[ready], finalizers=kept(resource, WORKTREE_FINALIZER, status))
     if removal.reason == "CloneGone":
         ctx.event("CloneGone", removal.words, "Warning")
     removed = condition_false("WorktreeRemoved", removal.reason or "InUse", removal.words)
     if removal.status.worktree is None:
         removed = condition_true("WorktreeRemoved", removal.reason or "Removed", removal.words)
-    return later(resource, WORKTREE, removal, ready, removed)
+    return later(resource, WORKTREE_FINALIZER, removal, ready, removed)
 
 
 def wait(
-    ctx: Context, resource: PullRequest, status: PullRequestStatus, reason: str, words: str, valid: Condition
+    ctx: Context, resource: PullRequest, status: PullRequestStatus, reason: str, message: str, valid: Condition
 ) -> Result:
     updated = status.model_copy(update={"phase": PHASES.get(reason, "waiting")})
-    ready = condition_false("Ready", reason, words)
+    ready = condition_false("Ready", reason, message)
     return ctx.requeue_after(resource.spec.poll_seconds, updated, conditions=[ready, valid])
 
 
-def block(ctx: Context, status: PullRequestStatus, reason: str, words: str, *more: Condition) -> Result:
-    """Wait for a person, who must apply a new spec or act on GitHub."""
+def block(ctx: Context, status: PullRequestStatus, reason: str, message: str, *extra: Condition) -> Result:
+    """Mark the pull request as blocked until someone applies a new spec or acts on GitHub."""
     updated = status.model_copy(update={"phase": "blocked"})
-    both = [condition_false("Ready", reason, words), condition_true("Stalled", reason, words)]
+    blocked = [condition_false("Ready", reason, message), condition_true("Stalled", reason, message)]
     if reason == "HeadChanged":
-        return ctx.settled(updated, conditions=[*both, *more])
-    return ctx.requeue_after(BLOCKED_SECONDS, updated, conditions=[*both, *more])
+        return ctx.settled(updated, conditions=[*blocked, *extra])
+    return ctx.requeue_after(BLOCKED_SECONDS, updated, conditions=[*blocked, *extra])

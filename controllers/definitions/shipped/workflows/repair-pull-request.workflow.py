@@ -1,4 +1,4 @@
-"""The default repair of a pull request: runs its failed checks again."""
+"""The default pull request repair workflow, which reruns the failed checks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from rmctl import Spec, WorkflowContext, workflow
 from rmctl.github import API, connected
 
 
-class Broken(Spec):
-    """The pull request and its head."""
+class RepairInput(Spec):
+    """The pull request to repair, and its head commit."""
 
     repository: str
     number: int
@@ -19,10 +19,10 @@ class Broken(Spec):
     worktree: str | None = None
 
 
-@workflow("repair-pull-request", input=Broken)
-async def repair(ctx: WorkflowContext, broken: Broken) -> dict[str, int]:
-    async with connected(os.environ.get(broken.credential), os.environ.get("GITHUB_API_URL", API)) as github:
-        failed = await ctx.step("failed", lambda: github.failed_runs(broken.repository, broken.head_sha))
+@workflow("repair-pull-request", input=RepairInput)
+async def repair(ctx: WorkflowContext, pull: RepairInput) -> dict[str, int]:
+    async with connected(os.environ.get(pull.credential), os.environ.get("GITHUB_API_URL", API)) as github:
+        failed = await ctx.step("failed", lambda: github.failed_runs(pull.repository, pull.head_sha))
         for run in failed:
-            await ctx.step(f"rerun {run}", partial(github.rerun, broken.repository, run))
+            await ctx.step(f"rerun {run}", partial(github.rerun, pull.repository, run))
     return {"rerun": len(failed)}
