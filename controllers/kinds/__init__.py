@@ -1,1 +1,1 @@
-"""The controllers, one for each kind."""
+"""Controllers for the built-in kinds."""

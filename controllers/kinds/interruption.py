@@ -1,4 +1,4 @@
-"""Interruption: drains a node whose machine is to be taken away, and opens it again if that does not happen."""
+"""Reconciles an interruption: drains a node that is about to be reclaimed, and uncordons it if the notice lapses."""
 
 from __future__ import annotations
 
@@ -39,45 +39,45 @@ from rmctl.resources.records.machine import SoldOut
 Rule = Literal["drain", "cordon", "ignore"]
 Outcome = Literal["nodeGone", "lapsed", "withdrawn"]
 DRAIN_MARGIN_SECONDS = 30.0
-"""A drain ends this long before the machine is taken away."""
+"""A drain must finish this long before the machine is reclaimed."""
 DRAIN_SECONDS: Mapping[NoticeKind, float] = {"spot-interruption": 90.0, "rebalance": 300.0}
-"""The time for a drain if the notice has no deadline."""
+"""Drain timeout for notices without a deadline."""
 AVOID_TIER_SECONDS = 180.0
-"""Shorter than the drain after a recommendation, so that the tier can still be used if no other has a machine."""
+"""Shorter than a rebalance drain, so that the tier can still be used if no other tier has capacity."""
 CHECK_SECONDS = 5.0
-"""How often the drain and the jobs that are still on the node are looked at."""
+"""Polling interval for the drain and the jobs that remain on the node."""
 GONE = frozenset({"lost", "terminated", "released"})
 ENDS: Mapping[Outcome, str] = {
     "nodeGone": "the node was deleted",
-    "lapsed": "the machine was not taken away, so its node takes jobs again",
-    "withdrawn": "was withdrawn, so the node takes jobs again",
+    "lapsed": "the machine was not reclaimed, so its node is schedulable again",
+    "withdrawn": "the notice was withdrawn, so the node is schedulable again",
 }
 
 
 @dataclass(frozen=True)
 class InterruptionView:
-    """The data that a pass over an interruption reads."""
+    """The state that an interruption reconcile reads."""
 
     node: Node | None = None
     pool: Pool | None = None
     facts: NodeFacts | None = None
     server_started_at: float = 0.0
     rule: Rule = "drain"
-    """What the pool does about a recommendation to leave a machine."""
+    """How the pool handles rebalance recommendations."""
     drain: Drain | None = None
     blocks: Sequence[NoSchedule] = ()
     here: Collection[Ref] = ()
     """Jobs with a claim on the node."""
     living: Collection[str] = ()
-    """The uids of jobs with an instance on the node that has not ended."""
+    """UIDs of the jobs that have a live instance on the node."""
     jobs: Mapping[Ref, Job] = field(default_factory=dict)
-    """Those jobs, and the ones that were here in an earlier pass."""
+    """Jobs that are on the node, or were during an earlier reconcile."""
     holds_volumes: bool = False
     """Only read for a new notice."""
 
 
 class InterruptionController:
-    """Follows a notice until the machine has gone, or has outlived the notice."""
+    """Tracks an interruption notice until the machine is gone or the notice lapses."""
 
     kind = "interruption"
     watches = (Watches(Node, interruptions.of_node, on=("removal",)),)
@@ -86,7 +86,7 @@ class InterruptionController:
     def observe(self, resource: Interruption, reader: FleetReader) -> InterruptionView:
         node = reader.by_name(Node, resource.name)
         known = {hosted.ref for hosted in resource.status.jobs}
-        if node is None:  # a terminated node can go before its last jobs were seen to leave
+        if node is None:  # a terminated node may be deleted before its last jobs are seen to leave
             return InterruptionView(jobs=_find_jobs(known, reader))
         pool = reader.by_name(Pool, node.spec.pool)
         claims = (claim for claim in reader.allocations(node=resource.name) if not claim.service)
@@ -101,7 +101,7 @@ class InterruptionController:
             drain=reader.by_name(Drain, resource.name),
             blocks=tuple(reader.blocks(resource.name)),
             here=owners,
-            living={one.uid for one in reader.instances(node=resource.name) if one.alive},
+            living={instance.uid for instance in reader.instances(node=resource.name) if instance.alive},
             jobs=_find_jobs(owners | known, reader),
             holds_volumes=is_new_notice and bool(reader.jobs_with_volumes_on(node.name)),
         )
@@ -112,7 +112,7 @@ class InterruptionController:
             return _end(resource, view, resource.status, resource.status.outcome or "withdrawn")
         rule: Rule = "drain" if resource.spec.kind == "spot-interruption" else view.rule
         is_new = resource.status.observed_generation != resource.generation
-        status = _follow_jobs(resource, view, _with_times(resource, rule, now, is_new=is_new))
+        status = _track_jobs(resource, view, _with_times(resource, rule, now, is_new=is_new))
         if view.node is None:
             return _end(resource, view, status, "nodeGone")
         if (
@@ -130,20 +130,20 @@ def _find_jobs(refs: Collection[Ref], reader: FleetReader) -> dict[Ref, Job]:
 
 
 def drain_end(spec: InterruptionSpec, noticed_at: float) -> float:
-    """When the drain has to be over, in unix seconds."""
+    """Return the drain's deadline as a Unix timestamp."""
     if spec.deadline is None:
         return noticed_at + DRAIN_SECONDS[spec.kind]
     return spec.deadline - DRAIN_MARGIN_SECONDS
 
 
 def _with_times(resource: Interruption, rule: Rule, now: float, *, is_new: bool) -> InterruptionStatus:
-    """The times count from now, since an agent may report a notice that is hours old."""
-    spec, known = resource.spec, resource.status
-    if known.outcome is not None:
-        known = InterruptionStatus(conditions=known.conditions)
-    noticed_at = now if is_new or known.noticed_at is None else known.noticed_at
+    """Set the timestamps relative to now, since an agent may report a notice that is hours old."""
+    spec, previous = resource.spec, resource.status
+    if previous.outcome is not None:
+        previous = InterruptionStatus(conditions=previous.conditions)
+    noticed_at = now if is_new or previous.noticed_at is None else previous.noticed_at
     end = spec.deadline or (drain_end(spec, noticed_at) if rule == "drain" else noticed_at)
-    return known.model_copy(
+    return previous.model_copy(
         update={
             "node_id": resource.name,
             "kind": spec.kind,
@@ -159,33 +159,33 @@ def _expected_end(resource: Interruption, status: InterruptionStatus) -> float:
 
 
 def _is_alive(view: InterruptionView, expected_end: float) -> bool:
-    """Whether the machine was heard after it should have gone, by this server."""
+    """Return True if this server received a heartbeat after the machine should have been reclaimed."""
     facts = view.facts
     return facts is not None and facts.connected and facts.last_heartbeat > max(expected_end, view.server_started_at)
 
 
-def _follow_jobs(resource: Interruption, view: InterruptionView, status: InterruptionStatus) -> InterruptionStatus:
-    """Sort the jobs that have left the node since the notice into moved and lost ones."""
+def _track_jobs(resource: Interruption, view: InterruptionView, status: InterruptionStatus) -> InterruptionStatus:
+    """Classify the jobs that have left the node since the notice as moved or lost."""
     gone = view.node is None or view.node.status.phase in GONE
     moved, lost = set(status.moved_jobs), set(status.lost_jobs)
-    known = {hosted.ref: hosted.reclaims for hosted in status.jobs}
-    left: list[HostedJob] = []
+    previous_reclaims = {hosted.ref: hosted.reclaims for hosted in status.jobs}
+    remaining: list[HostedJob] = []
     for ref, job in view.jobs.items():
         reclaims = job.status.restarts.reclaimed
-        before = known.get(ref, reclaims)
+        before = previous_reclaims.get(ref, reclaims)
         is_here = ref in view.here or (job.uid in view.living and not gone)
         if reclaims > before and not is_here:
             lost.add(people(ref.name))
         elif job.status.node not in (None, resource.name) and not is_here:
             moved.add(people(ref.name))
         elif is_here or job.status.phase not in ("dormant", "scheduled", "completed", "dropped"):
-            left.append(HostedJob(name=ref.name, project=ref.project, reclaims=before))
-    present = {people(hosted.name) for hosted in left}
+            remaining.append(HostedJob(name=ref.name, project=ref.project, reclaims=before))
+    remaining_names = {people(hosted.name) for hosted in remaining}
     return updated(
         status,
-        jobs=tuple(left),
+        jobs=tuple(remaining),
         moved_jobs=tuple(sorted(moved)),
-        lost_jobs=tuple(sorted(lost | present if gone else lost - present)),
+        lost_jobs=tuple(sorted(lost | remaining_names if gone else lost - remaining_names)),
     )
 
 
@@ -196,15 +196,15 @@ def _continue(
     wants_drain = is_new and rule == "drain"
     pool = (view.pool.ref,) if view.pool is not None and resource.spec.kind == "rebalance" else ()
     if wants_drain:
-        status = updated(status, made_drain=_makes_drain(view, status), drain=None)
+        status = updated(status, made_drain=_owns_drain(view, status), drain=None)
     elif rule == "drain":
         status = updated(status, drain=_summary(view.drain, status.drain))
     return Decision(
         updated(status, conditions=(_ready(view.node, status, rule),)),
         finalizers=(INTERRUPTION_FINALIZER,),
         changes=(
-            *map(Avoid, _avoided(resource, view, now) if wants_drain else ()),
-            *_block(resource, view, closed=rule != "ignore"),
+            *map(Avoid, _tiers_to_avoid(resource, view, now) if wants_drain else ()),
+            *_block(resource, view, cordoned=rule != "ignore"),
             *_label(view, resource.spec.kind),
             *((RequestDrain(resource.name, _drain_spec(resource, view, status, now)),) if wants_drain else ()),
         ),
@@ -215,12 +215,12 @@ def _continue(
 
 
 def _end(resource: Interruption, view: InterruptionView, status: InterruptionStatus, outcome: Outcome) -> Decision:
-    """Undo everything that the interruption did to its node, once. What came later is not touched."""
+    """Undo the interruption's changes to its node, exactly once, leaving later changes intact."""
     ends_now = resource.in_force or resource.status.outcome is None
-    blocks = _block(resource, view, closed=False)
+    blocks = _block(resource, view, cordoned=False)
     drains: tuple[CancelDrain, ...] = ()
-    made = status.drain is not None and view.drain is not None and status.drain.uid == view.drain.uid
-    if ends_now and outcome != "nodeGone" and status.made_drain and made:
+    is_same_drain = status.drain is not None and view.drain is not None and status.drain.uid == view.drain.uid
+    if ends_now and outcome != "nodeGone" and status.made_drain and is_same_drain:
         drains = (CancelDrain(resource.name, f"{resource.ref}: {ENDS[outcome]}"),)
         blocks += (Unblock(resource.name, DRAINING, f"drain/{resource.name}"),)
     ready = condition("Ready", True, outcome[0].upper() + outcome[1:], ENDS[outcome])
@@ -233,58 +233,58 @@ def _end(resource: Interruption, view: InterruptionView, status: InterruptionSta
     )
 
 
-def _makes_drain(view: InterruptionView, status: InterruptionStatus) -> bool:
-    """Whether a drain begins for this interruption now, or did for an earlier notice of it."""
+def _owns_drain(view: InterruptionView, status: InterruptionStatus) -> bool:
+    """Return True if this interruption starts a drain now, or started one for an earlier notice."""
     if view.drain is None or not view.drain.runs:
         return True
     return status.made_drain and (status.drain is None or status.drain.uid == view.drain.uid)
 
 
-def _summary(drain: Drain | None, known: DrainSummary | None) -> DrainSummary | None:
-    """The first drain that was seen after the notice. A later one has nothing to do with it."""
-    if drain is None or (known is not None and known.uid != drain.uid):
-        return known
+def _summary(drain: Drain | None, previous: DrainSummary | None) -> DrainSummary | None:
+    """Summarize the first drain seen after the notice. Later drains are unrelated and ignored."""
+    if drain is None or (previous is not None and previous.uid != drain.uid):
+        return previous
     return DrainSummary(name=drain.name, uid=drain.uid, phase=drain.status.phase)
 
 
 def _next_check(node: Node, status: InterruptionStatus, now: float) -> float | None:
-    """A silent machine is checked until it counts as lost; after that its node wakes the interruption."""
+    """Return the requeue delay. An unresponsive node is polled until it is lost; after that, it enqueues this."""
     if node.status.phase in GONE or status.lapses_at is None or (node.status.terminate and not status.jobs):
         return None
-    left = status.lapses_at - now
-    drains = status.jobs or (status.drain is not None and status.drain.phase not in DRAIN_ENDS)
-    return CHECK_SECONDS if left <= 0 or (drains and left > CHECK_SECONDS) else left
+    remaining = status.lapses_at - now
+    is_draining = status.jobs or (status.drain is not None and status.drain.phase not in DRAIN_ENDS)
+    return CHECK_SECONDS if remaining <= 0 or (is_draining and remaining > CHECK_SECONDS) else remaining
 
 
 def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
     parts = [
-        f"{counted(len(names), 'job')} {what}"
-        for names, what in ((status.moved_jobs, "moved"), (status.lost_jobs, "lost"))
+        f"{counted(len(names), 'job')} {outcome}"
+        for names, outcome in ((status.moved_jobs, "moved"), (status.lost_jobs, "lost"))
         if names
     ]
     tally = f": {', '.join(parts)}" if parts else ""
     if node.status.phase in GONE:
-        return condition("Ready", True, "NodeGone", f"{node.name} has gone{tally}")
+        return condition("Ready", True, "NodeGone", f"{node.name} is gone{tally}")
     if rule == "ignore":
-        return condition("Ready", True, "Ignored", f"changes nothing: pool {node.spec.pool} ignores recommendations")
+        return condition("Ready", True, "Ignored", f"ignored: pool {node.spec.pool} ignores recommendations")
     if rule == "cordon":
-        words = f"{node.name} takes no new jobs; those on it stay, since pool {node.spec.pool} only cordons such nodes"
-        return condition("Ready", True, "Cordoned", words)
+        message = f"{node.name} is cordoned; its jobs stay because pool {node.spec.pool} does not drain on a rebalance"
+        return condition("Ready", True, "Cordoned", message)
     if status.jobs:
-        left = f"{counted(len(status.jobs), 'job')} left on {node.name}"
-        return condition("Ready", False, "Draining", ", ".join([left, *parts]))
-    return condition("Ready", True, "Moved", f"no job is left on {node.name}{tally}")
+        remaining = f"{counted(len(status.jobs), 'job')} left on {node.name}"
+        return condition("Ready", False, "Draining", ", ".join([remaining, *parts]))
+    return condition("Ready", True, "Moved", f"no jobs remain on {node.name}{tally}")
 
 
 def _drain_spec(resource: Interruption, view: InterruptionView, status: InterruptionStatus, now: float) -> Document:
-    """A launched instance is terminated, which frees its slot in the tier.
+    """Build the drain's spec. A cloud instance is terminated afterwards, which frees its slot in the tier.
 
-    An instance with volumes is left to its provider: if the notice lapses, the data is still there.
+    An instance with volumes is left running, so that the data survives if the notice lapses.
     """
     terminates = view.node is not None and view.node.spec.provider != "agent" and not view.holds_volumes
-    left = drain_end(resource.spec, status.noticed_at or now) - now
+    remaining = drain_end(resource.spec, status.noticed_at or now) - now
     document: Document = {
-        "timeoutMs": max(round(left * 1000), 0),
+        "timeoutMs": max(round(remaining * 1000), 0),
         "force": True,
         "reason": resource.spec.event().message,
         "whenEmpty": "terminate" if terminates else "keep",
@@ -293,10 +293,10 @@ def _drain_spec(resource: Interruption, view: InterruptionView, status: Interrup
     return {**document, "strategies": dict(strategies)} if strategies else document
 
 
-def _avoided(resource: Interruption, view: InterruptionView, now: float) -> tuple[SoldOut, ...]:
-    """After a second recommendation for one tier, the next machine is launched in another tier, if the pool has one.
+def _tiers_to_avoid(resource: Interruption, view: InterruptionView, now: float) -> tuple[SoldOut, ...]:
+    """Avoid a tier after its second rebalance recommendation, provided that the pool has another elastic tier.
 
-    Otherwise a job would follow the recommendations from one new machine to the next.
+    Otherwise a job would keep moving from one new instance to the next.
     """
     node, pool = view.node, view.pool
     if resource.spec.kind != "rebalance" or node is None or pool is None:
@@ -306,16 +306,16 @@ def _avoided(resource: Interruption, view: InterruptionView, now: float) -> tupl
     others = {earlier.tier for earlier in pool.status.recommendations if earlier.node != node.name}
     if tier is None or len(elastic) == 1 or tier.name not in others:
         return ()
-    reason = "its provider keeps recommending to leave machines of this tier"
+    reason = "its provider keeps sending rebalance recommendations for this tier"
     return (SoldOut(pool.name, tier.name, "", "", now + AVOID_TIER_SECONDS, reason, "REBALANCE"),)
 
 
-def _block(resource: Interruption, view: InterruptionView, *, closed: bool) -> tuple[Block | Unblock, ...]:
+def _block(resource: Interruption, view: InterruptionView, *, cordoned: bool) -> tuple[Block | Unblock, ...]:
     cause = str(resource.ref)
-    is_closed = any((row.reason, row.by) == (DRAINING, cause) for row in view.blocks)
-    if closed == is_closed:
+    is_cordoned = any((row.reason, row.by) == (DRAINING, cause) for row in view.blocks)
+    if cordoned == is_cordoned:
         return ()
-    return (Block(resource.name, DRAINING, cause) if closed else Unblock(resource.name, DRAINING, cause),)
+    return (Block(resource.name, DRAINING, cause) if cordoned else Unblock(resource.name, DRAINING, cause),)
 
 
 def _label(view: InterruptionView, value: str | None) -> tuple[Label, ...]:

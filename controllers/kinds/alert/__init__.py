@@ -1,1 +1,1 @@
-"""The controller of alerts: they report problems that last, and their end, to people."""
+"""The alert controller, which sends notifications when problems persist and when they resolve."""

@@ -1,4 +1,4 @@
-"""Reports each problem once it has lasted, and its end once that has lasted: one message for everything new."""
+"""Reports problems and their resolution after a delay, batching all updates into one message per destination."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from rmctl.resources.selectors import parse
 
 POLL_SECONDS = 10.0
 MESSAGE_INTERVAL_SECONDS = 60.0
-"""The minimum between two messages to one destination."""
+"""Minimum interval between two messages to the same destination."""
 MAX_UPDATES = 10
-"""Existing incidents per message. Each takes a call, and all calls of a message share one deadline."""
+"""Maximum existing incidents updated per message. Each update is a request, and all of them share one deadline."""
 MAX_LISTED = 20
 
 
 @dataclass(frozen=True)
 class AlertView:
-    """The problems in the scope of an alert, and its messages by their keys."""
+    """The problems in an alert's scope, and its send effects by key."""
 
     problems: Sequence[Problem]
     effects: Mapping[str, EffectRecord]
@@ -60,23 +60,23 @@ class AlertController:
     def observe(self, resource: Alert, reader: FleetReader) -> AlertView:
         spec = resource.spec
         selector = parse(spec.selector)
-        found = reader.problems(None if spec.scope == "all" else resource.project)
+        problems = reader.problems(None if spec.scope == "all" else resource.project)
         return AlertView(
-            [one for one in found if selector.matches(one.labels) and one.uid != resource.uid],
+            [problem for problem in problems if selector.matches(problem.labels) and problem.uid != resource.uid],
             {record.key: record for record in reader.effects(resource.uid)},
         )
 
     def decide(self, resource: Alert, view: AlertView, facts: Facts) -> Decision:
         if resource.deleting:
-            return Decision(cancel=_unwanted(view, ()))
+            return Decision(cancel=_stale_message_keys(view, ()))
         now = whole_milliseconds(facts.now)
-        watched = _watched(view.problems, resource.spec.after, now)
-        due = _with_causes([one for at, one in watched if now >= at][:MAX_REPORTED], view.problems)
+        watched = _watched_problems(view.problems, resource.spec.after, now)
+        due = _with_causes([problem for at, problem in watched if now >= at][:MAX_REPORTED], view.problems)
         current = [problem for _, problem in watched]
-        known = {one.to: one for one in resource.status.deliveries}
+        previous_deliveries = {delivery.to: delivery for delivery in resource.status.deliveries}
         deliveries, effects, sending, number = [], [], [], resource.status.messages
-        for label, destination in {one.label: one for one in resource.spec.to}.items():
-            delivery = known.get(label) or Delivery(to=label)
+        for label, destination in {target.label: target for target in resource.spec.to}.items():
+            delivery = previous_deliveries.get(label) or Delivery(to=label)
             delivery = with_clearing(with_outcome(delivery, view.last_message(delivery)), view.problems, current, now)
             effect = None
             if not view.is_sending(delivery):
@@ -88,12 +88,12 @@ class AlertController:
             if effect is not None or view.is_sending(delivery):
                 sending.append(label)
             deliveries.append(delivery)
-        delivered = (resource.status.last_sent_at, *(one.delivered_at for one in deliveries))
+        delivered = (resource.status.last_sent_at, *(delivery.delivered_at for delivery in deliveries))
         status = AlertStatus(
             open=len(due),
             problems=tuple(
-                WatchedProblem(resource=name_of(one), reason=one.reason, due_at=whole_milliseconds(at))
-                for at, one in sorted(watched, key=lambda pair: pair[0])[:MAX_LISTED]
+                WatchedProblem(resource=name_of(problem), reason=problem.reason, due_at=whole_milliseconds(at))
+                for at, problem in sorted(watched, key=lambda pair: pair[0])[:MAX_LISTED]
             ),
             messages=number,
             last_sent_at=latest(delivered),
@@ -103,25 +103,27 @@ class AlertController:
         return Decision(
             status.model_copy(update={"conditions": (ready,)}),
             effects=tuple(effects),
-            cancel=_unwanted(view, deliveries),
+            cancel=_stale_message_keys(view, deliveries),
             events=_events(resource, status, ready),
             requeue_after=POLL_SECONDS,
         )
 
 
-def _watched(problems: Sequence[Problem], after: Mapping[str, float], now: float) -> list[tuple[float, Problem]]:
-    """The problems that `after` names, each with the time at which it is due.
+def _watched_problems(
+    problems: Sequence[Problem], after: Mapping[str, float], now: float
+) -> list[tuple[float, Problem]]:
+    """Return the problems listed in `after`, each with the time at which it becomes due.
 
-    A problem is left out while another one that describes the same failure is due, or will be by the next poll.
+    A problem is omitted if another problem that describes the same failure is due, or will be by the next poll.
     """
-    delays = ((after.get(one.reason, after.get(one.condition)), one) for one in problems)
-    watched = [(one.since + seconds, one) for seconds, one in delays if seconds is not None]
-    imminent = {key(one) for at, one in watched if at <= now + POLL_SECONDS}
-    return [(at, one) for at, one in watched if imminent.isdisjoint(covered_by(one))]
+    delays = ((after.get(problem.reason, after.get(problem.condition)), problem) for problem in problems)
+    watched = [(problem.since + seconds, problem) for seconds, problem in delays if seconds is not None]
+    imminent = {key(problem) for at, problem in watched if at <= now + POLL_SECONDS}
+    return [(at, problem) for at, problem in watched if imminent.isdisjoint(covered_by(problem))]
 
 
 def _with_causes(due: Sequence[Problem], problems: Sequence[Problem]) -> list[Problem]:
-    """Explain each outage by its first failing job, whose own problems get no further message."""
+    """Attribute each outage to its first failing job, which is then not reported separately."""
     causes = {group: f"{jobs[0].ref}: {jobs[0].message}" for group, jobs in failing_jobs(problems).items()}
     return [
         problem._replace(unready=causes.get(group_of(problem), problem.unready))
@@ -134,51 +136,55 @@ def _with_causes(due: Sequence[Problem], problems: Sequence[Problem]) -> list[Pr
 def _next_message(
     alert: Alert, destination: Destination, delivery: Delivery, due: Sequence[Problem], number: int, now: float
 ) -> tuple[Delivery, Effect | None]:
-    """No message if there is no news, or if the last one is too recent. A changed alert always sends one."""
+    """Build the next message, unless nothing changed or the last one is too recent. An edited alert always sends."""
     changed = delivery.generation != alert.generation
     if delivery.sent_at is not None and now < delivery.sent_at + MESSAGE_INTERVAL_SECONDS and not changed:
         return delivery, None
-    pages = destination.format == "pagerduty"
-    news = news_for(delivery, alert.spec, due, now)
-    if pages:
-        delivery, news = _limit_to_incidents(delivery, news)
-    if not (any(news) or changed):
+    is_paging = destination.format == "pagerduty"
+    updates = news_for(delivery, alert.spec, due, now)
+    if is_paging:
+        delivery, updates = _limit_to_incidents(delivery, updates)
+    if not (any(updates) or changed):
         return delivery, None
-    delivery = after_message(delivery, news, number, alert.generation, now)
-    message = {"events": _incident_events(alert, delivery, news)} if pages else message_of(alert.name, *news)
+    delivery = after_message(delivery, updates, number, alert.generation, now)
+    message = {"events": _incident_events(alert, delivery, updates)} if is_paging else message_of(alert.name, *updates)
     return delivery, send(number, destination, alert.project, message)
 
 
-def _limit_to_incidents(delivery: Delivery, news: News) -> tuple[Delivery, News]:
-    """Forget the ended problems of incidents that stay open, and postpone updates beyond MAX_UPDATES.
+def _limit_to_incidents(delivery: Delivery, updates: News) -> tuple[Delivery, News]:
+    """Drop resolved problems whose incident is still open, and postpone updates beyond MAX_UPDATES.
 
-    For a paging service, problems that were first reported together share an incident until the last has ended.
+    With a paging service, problems that were first reported together share an incident until all are resolved.
     """
-    ended = set(map(key, news.ended))
-    still_open = {one.message for one in delivery.reported if key(one) not in ended}
-    reported = tuple(one for one in delivery.reported if key(one) not in ended or one.message not in still_open)
-    incidents = {key(one): one.message for one in reported}
-    mentioned = (key(one) for problems in news for one in problems)
-    updated = list(dict.fromkeys(incidents[one] for one in mentioned if one in incidents))[:MAX_UPDATES]
+    ended = set(map(key, updates.ended))
+    still_open = {record.message for record in delivery.reported if key(record) not in ended}
+    reported = tuple(
+        record for record in delivery.reported if key(record) not in ended or record.message not in still_open
+    )
+    incidents = {key(record): record.message for record in reported}
+    mentioned = (key(problem) for problems in updates for problem in problems)
+    updated = list(dict.fromkeys(incidents[problem_key] for problem_key in mentioned if problem_key in incidents))[
+        :MAX_UPDATES
+    ]
     return delivery.model_copy(update={"reported": reported}), News(
-        [one for one in news.fresh if key(one) not in incidents or incidents[key(one)] in updated],
-        [one for one in news.lasting if incidents[key(one)] in updated],
-        [one for one in news.ended if incidents.get(key(one)) in updated],
+        [problem for problem in updates.fresh if key(problem) not in incidents or incidents[key(problem)] in updated],
+        [problem for problem in updates.lasting if incidents[key(problem)] in updated],
+        [record for record in updates.ended if incidents.get(key(record)) in updated],
     )
 
 
-def _incident_events(alert: Alert, delivery: Delivery, news: News) -> list[Document]:
-    """The triggers and resolves of the delivery's latest message.
+def _incident_events(alert: Alert, delivery: Delivery, updates: News) -> list[Document]:
+    """Return the trigger and resolve events for the delivery's latest message.
 
-    A test message resolves an incident that does not exist, so that editing an alert pages nobody.
+    A test message resolves a nonexistent incident, so that editing an alert does not page anyone.
     """
-    incidents = {key(one): one.message for one in delivery.reported}
-    problems = (*news.fresh, *news.lasting)
+    incidents = {key(record): record.message for record in delivery.reported}
+    problems = (*updates.fresh, *updates.lasting)
     events = []
-    for number in sorted({incidents[key(one)] for one in problems}):
-        message = message_of(alert.name, [one for one in problems if incidents[key(one)] == number], (), ())
+    for number in sorted({incidents[key(problem)] for problem in problems}):
+        message = message_of(alert.name, [problem for problem in problems if incidents[key(problem)] == number], (), ())
         events.append({"action": "trigger", "key": _dedup_key(alert, number), **message})
-    resolved = sorted({one.message for one in news.ended}) if any(news) else [delivery.message]
+    resolved = sorted({record.message for record in updates.ended}) if any(updates) else [delivery.message]
     return events + [{"action": "resolve", "key": _dedup_key(alert, number)} for number in resolved]
 
 
@@ -186,14 +192,14 @@ def _dedup_key(alert: Alert, number: int) -> str:
     return f"rmctl/{alert.uid}/{number}"
 
 
-def _unwanted(view: AlertView, deliveries: Sequence[Delivery]) -> tuple[str, ...]:
-    """The keys of open messages to other destinations than these."""
-    wanted = {f"send/{one.message}" for one in deliveries}
-    return tuple(key for key, one in view.effects.items() if not (one.final or one.cancelled or key in wanted))
+def _stale_message_keys(view: AlertView, deliveries: Sequence[Delivery]) -> tuple[str, ...]:
+    """Return the keys of pending messages that belong to none of `deliveries`."""
+    wanted = {f"send/{delivery.message}" for delivery in deliveries}
+    return tuple(key for key, effect in view.effects.items() if not (effect.final or effect.cancelled or key in wanted))
 
 
 def _ready(status: AlertStatus, sending: Sequence[str]) -> Condition:
-    failed = next((one for one in status.deliveries if one.problem), None)
+    failed = next((delivery for delivery in status.deliveries if delivery.problem), None)
     if failed is not None:
         return condition("Ready", False, "Undeliverable", f"cannot deliver to {failed.to}: {failed.problem}")
     problems = counted(status.open, "open problem")
@@ -201,14 +207,14 @@ def _ready(status: AlertStatus, sending: Sequence[str]) -> Condition:
         return condition("Ready", True, "Watching", f"{problems}; sending to {', '.join(sending)}")
     last = "" if status.last_sent_at is None else f"; last message at {rfc3339(float(int(status.last_sent_at)))}"
     return condition(
-        "Ready", True, "Watching", f"{problems}{last}, to {', '.join(one.to for one in status.deliveries)}"
+        "Ready", True, "Watching", f"{problems}{last}, to {', '.join(delivery.to for delivery in status.deliveries)}"
     )
 
 
 def _events(alert: Alert, status: AlertStatus, ready: Condition) -> tuple[Event, ...]:
     events = []
     if status.last_sent_at != alert.status.last_sent_at:
-        events.append(Event("AlertSent", f"reports {counted(status.open, 'open problem')}"))
-    if ready.status != "True" and not any(one.problem for one in alert.status.deliveries):
+        events.append(Event("AlertSent", f"reported {counted(status.open, 'open problem')}"))
+    if ready.status != "True" and not any(delivery.problem for delivery in alert.status.deliveries):
         events.append(Event("AlertFailed", ready.message, "Warning"))
     return tuple(events)

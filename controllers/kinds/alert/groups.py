@@ -10,13 +10,13 @@ from rmctl.resources.records.problem import Problem
 
 OUTAGE = "Available"
 PRECEDENCE = {OUTAGE: 0, "Stalled": 1}
-"""The conditions that best describe their group. All others follow."""
+"""Ranks the conditions that best describe a group. Unlisted conditions rank last."""
 COLLATERAL_REASONS = ("Broken", "Stopping")
 """Reasons of jobs that are down only because another job broke their bundle."""
 
 
 def group_of(problem: Problem) -> str:
-    """The same for a bundle or node service and its jobs.
+    """Return the problem's group key. A bundle or node service shares a key with its jobs.
 
     Cron jobs and violations of a resilience policy are separate: they neither cause an outage nor result from one.
     """
@@ -28,7 +28,7 @@ def group_of(problem: Problem) -> str:
 
 
 def leading(problems: Iterable[Problem]) -> list[Problem]:
-    """The problem that stands for each group, in the order in which the groups first appear."""
+    """Return one representative problem per group, in order of the groups' first appearance."""
     groups = defaultdict(list)
     for problem in problems:
         groups[group_of(problem)].append(problem)
@@ -48,5 +48,5 @@ def failing_jobs(problems: Iterable[Problem]) -> Mapping[str, Sequence[Problem]]
 
 
 def is_escalation(problem: Problem, jobs: Sequence[Problem], reported_uids: Collection[str]) -> bool:
-    """Whether this is an outage that the group's reported problems do not explain. `jobs` are its failing jobs."""
+    """Return True for an outage that the group's reported problems do not explain. `jobs` are its failing jobs."""
     return problem.condition == OUTAGE and not (jobs and all(job.uid in reported_uids for job in jobs))

@@ -1,4 +1,4 @@
-"""The text of a message about problems."""
+"""Formats alert notifications."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from rmctl.resources.records.messages import scoped
 from rmctl.resources.records.problem import Problem
 
 LISTED = 10
-"""So many problems are described; the others are counted."""
-TEST = "This is a test: problems will be reported here."
+"""Maximum number of problems described in full; the rest are only counted."""
+TEST = "This is a test notification. Problems will be reported here."
 
 
 def message_of(
@@ -24,21 +24,21 @@ def message_of(
     lasting: Sequence[Problem],
     ended: Sequence[ReportedProblem],
 ) -> Document:
-    """Subject, text and items of a message. `lasting` were reported before, `ended` are over.
+    """Build a message's subject, text and items. `lasting` problems were reported before; `ended` are resolved.
 
-    The subject and the text name one problem per group, and the items all of them. Without problems it is a test.
+    The subject and text name one problem per group; the items are not grouped. With no problems, it is a test message.
     """
-    new, repeated, over = leading(fresh), leading(lasting), _first_per_group(ended)
-    subject = _subject(new, repeated, over)
+    new, repeated, resolved = leading(fresh), leading(lasting), _first_per_group(ended)
+    subject = _subject(new, repeated, resolved)
     sections = (
         _section("", [_line(problem) for problem in new], _list_command(new)),
-        _section("Still there:", [_line(problem) for problem in repeated], _list_command(repeated)),
-        _section("Over:", [_ended_line(record) for record in over]),
+        _section("Still open:", [_line(problem) for problem in repeated], _list_command(repeated)),
+        _section("Resolved:", [_ended_line(record) for record in resolved]),
     )
     text = "\n\n".join("\n".join(lines) for lines in sections if lines)
     items = [
-        *(_item(one) for one in (*fresh, *lasting)[:LISTED]),
-        *({"state": "over", "resource": one.resource, "condition": one.condition} for one in ended[:LISTED]),
+        *(_item(problem) for problem in (*fresh, *lasting)[:LISTED]),
+        *({"state": "over", "resource": record.resource, "condition": record.condition} for record in ended[:LISTED]),
     ]
     return {"subject": f"rmctl: {subject or f'test of alert {alert}'}", "text": text or TEST, "items": items}
 
@@ -54,13 +54,13 @@ def _subject(fresh: Sequence[Problem], lasting: Sequence[Problem], ended: Sequen
     if len(fresh) == 1 and not lasting and not ended:
         return f"{name_of(fresh[0])} {fresh[0].reason}"
     if len(ended) == 1 and not lasting and not fresh:
-        return f"over: {ended[0].resource} {ended[0].condition}"
+        return f"resolved: {ended[0].resource} {ended[0].condition}"
     parts = (
         (counted(len(fresh), "problem"), fresh),
-        (f"{len(lasting)} still there", lasting),
-        (f"{len(ended)} over", ended),
+        (f"{len(lasting)} still open", lasting),
+        (f"{len(ended)} resolved", ended),
     )
-    return ", ".join(words for words, found in parts if found)
+    return ", ".join(label for label, problems in parts if problems)
 
 
 def _list_command(problems: Sequence[Problem]) -> str:
@@ -77,36 +77,36 @@ def _section(title: str, lines: list[str], command: str = "") -> list[str]:
     return [*([title] if title else []), *lines[:LISTED], *more]
 
 
-def _line(one: Problem) -> str:
-    name, words = name_of(one), one.message or one.reason
-    if words in one.unready:
-        words = one.unready
-    elif one.condition == OUTAGE and one.unready:  # every other condition states its own cause
-        words = f"{words.rstrip('.')}; {one.unready}"
-    words = scoped(words, one.ref.project)
-    return f"- {name} since {rfc3339(float(int(one.since)))}: {words}\n  rmctl why {_target(one)}"
+def _line(problem: Problem) -> str:
+    name, text = name_of(problem), problem.message or problem.reason
+    if text in problem.unready:
+        text = problem.unready
+    elif problem.condition == OUTAGE and problem.unready:  # every other condition states its own cause
+        text = f"{text.rstrip('.')}; {problem.unready}"
+    text = scoped(text, problem.ref.project)
+    return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}\n  rmctl why {_target(problem)}"
 
 
-def _ended_line(one: ReportedProblem) -> str:
-    assert one.cleared_at is not None
-    return f"- {one.resource} {one.condition}, after {format_duration(one.cleared_at - one.since)}"
+def _ended_line(record: ReportedProblem) -> str:
+    assert record.cleared_at is not None
+    return f"- {record.resource} {record.condition}, after {format_duration(record.cleared_at - record.since)}"
 
 
-def name_of(one: Problem) -> str:
-    """`bundle/site`, or with its project `shop: bundle/site`."""
-    return str(one.ref) if one.ref.project in ("", "default") else f"{one.ref.project}: {one.ref}"
+def name_of(problem: Problem) -> str:
+    """Return the display name: `bundle/site`, or `shop: bundle/site` outside the default project."""
+    return str(problem.ref) if problem.ref.project in ("", "default") else f"{problem.ref.project}: {problem.ref}"
 
 
-def _target(one: Problem) -> str:
-    return str(one.ref) if one.ref.project in ("", "default") else f"{one.ref} -n {one.ref.project}"
+def _target(problem: Problem) -> str:
+    return str(problem.ref) if problem.ref.project in ("", "default") else f"{problem.ref} -n {problem.ref.project}"
 
 
-def _item(one: Problem) -> Document:
+def _item(problem: Problem) -> Document:
     return {
         "state": "problem",
-        "resource": name_of(one),
-        "condition": one.condition,
-        "reason": one.reason,
-        "message": one.message,
-        "since": rfc3339(one.since),
+        "resource": name_of(problem),
+        "condition": problem.condition,
+        "reason": problem.reason,
+        "message": problem.message,
+        "since": rfc3339(problem.since),
     }

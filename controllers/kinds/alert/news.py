@@ -1,4 +1,4 @@
-"""Tracks which problems a destination has been told about, and works out what its next message must say."""
+"""Tracks which problems were reported to a destination, and computes the content of its next message."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.problem import Problem
 
 MAX_REPORTED = 1000
-"""Per destination. Further problems are reported once these are resolved."""
+"""Limit per destination. Further problems are reported as earlier ones resolve."""
 
 
 class News(NamedTuple):
-    """`lasting` problems were reported before, and are due for a reminder."""
+    """The content of one message. `lasting` problems were already reported and are due for a reminder."""
 
     fresh: Sequence[Problem]
     lasting: Sequence[Problem]
@@ -43,12 +43,14 @@ def covered_by(problem: Problem) -> tuple[tuple[str | None, str], ...]:
 
 
 def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
-    """Apply the outcome of the last message. If it was given up, the next message repeats everything."""
+    """Apply the outcome of the last message. If delivery failed permanently, the next message repeats everything."""
     if record is None:
         return delivery
     if record.state == "rejected":
-        untold = tuple(one.model_copy(update={"undelivered": True}) for one in (*delivery.ended, *delivery.reported))
-        return delivery.model_copy(update={"reported": untold, "ended": (), "problem": record.error or "refused"})
+        undelivered = tuple(
+            problem.model_copy(update={"undelivered": True}) for problem in (*delivery.ended, *delivery.reported)
+        )
+        return delivery.model_copy(update={"reported": undelivered, "ended": (), "problem": record.error or "rejected"})
     if record.state == "applied":
         delivered_at = whole_milliseconds(record.completed_at or record.created_at)
         return delivery.model_copy(update={"ended": (), "problem": "", "delivered_at": delivered_at})
@@ -56,9 +58,9 @@ def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
 
 
 def with_clearing(delivery: Delivery, problems: Sequence[Problem], watched: Sequence[Problem], now: float) -> Delivery:
-    """Start the resolve delay of each reported problem that has cleared, and reset it for each that is back.
+    """Start the resolve delay for each reported problem that has cleared, and reset it for each that has recurred.
 
-    A problem stays open while its group has a watched one. An outage does not, so that the next one is reported.
+    A problem stays open while its group has a watched problem. Outages do not, so that the next outage is reported.
     """
     current = {key(problem): problem for problem in problems}
     active_groups = set(map(group_of, watched))
@@ -75,9 +77,9 @@ def with_clearing(delivery: Delivery, problems: Sequence[Problem], watched: Sequ
 def fold_into_groups(
     delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], problems: Sequence[Problem], now: float
 ) -> tuple[Delivery, list[Problem]]:
-    """Drop the due problems that only add to a failure that the destination has been told about.
+    """Drop due problems that are part of a failure already reported to the destination.
 
-    If that failure has to be repeated, they join its incident instead, since the first problem may no longer exist.
+    If that failure is due to be resent, they join its incident instead, since the original problem may be gone.
     """
     reported = {key(record): record for record in delivery.reported}
     uids = {record.uid for record in delivery.reported}
@@ -113,7 +115,7 @@ def _record(problem: Problem, message: int, sent_at: float) -> ReportedProblem:
 
 
 def news_for(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: float) -> News:
-    reported = {key(one): one for one in delivery.reported}
+    reported = {key(record): record for record in delivery.reported}
     fresh, lasting, capacity = [], [], MAX_REPORTED - len(reported)
     for problem in due:
         last = reported.get(key(problem))
@@ -126,15 +128,17 @@ def news_for(delivery: Delivery, spec: AlertSpec, due: Sequence[Problem], now: f
         elif _needs_reminder(last, spec, now):
             lasting.append(problem)
     cleared_by = now - spec.resolve_after_seconds
-    ended = [one for one in delivery.reported if one.cleared_at is not None and one.cleared_at <= cleared_by]
+    ended = [
+        record for record in delivery.reported if record.cleared_at is not None and record.cleared_at <= cleared_by
+    ]
     return News(fresh, lasting, ended)
 
 
-def after_message(delivery: Delivery, news: News, number: int, generation: int, now: float) -> Delivery:
-    """The delivery once a message is queued. An earlier failure stays visible until a message gets through."""
-    ended = set(map(key, news.ended))
-    reported = {key(one): one for one in delivery.reported if key(one) not in ended}
-    for problem in (*news.fresh, *news.lasting):
+def after_message(delivery: Delivery, updates: News, number: int, generation: int, now: float) -> Delivery:
+    """Return the delivery after a message is queued. An earlier error stays visible until a message is delivered."""
+    ended = set(map(key, updates.ended))
+    reported = {key(record): record for record in delivery.reported if key(record) not in ended}
+    for problem in (*updates.fresh, *updates.lasting):
         first = reported.get(key(problem)) or _record(problem, number, now)
         reported[key(problem)] = first.model_copy(update={"sent_at": now, "cleared_at": None, "undelivered": False})
     return delivery.model_copy(
@@ -143,6 +147,6 @@ def after_message(delivery: Delivery, news: News, number: int, generation: int, 
             "message": number,
             "sent_at": now,
             "reported": tuple(reported.values()),
-            "ended": tuple(news.ended),
+            "ended": tuple(updates.ended),
         }
     )

@@ -1,1 +1,1 @@
-"""The controller of bundles: creates their jobs, and sums up their state."""
+"""The bundle controller, which creates a bundle's jobs and aggregates their status."""

@@ -1,10 +1,10 @@
-"""The addresses that the jobs of a bundle use: where each reference points.
+"""Resolves the address references in a bundle's jobs to endpoints.
 
-A reference stands for the place of a job, which is known before the job is ready. So two jobs may name each other. A
-reference without a place keeps its last value: no running job is stopped because another one has no address. All
-jobs get a new address concurrently, and those that have to restart for it take turns by their permits.
+A job's endpoint is known as soon as it is scheduled, before it is ready, so two jobs may refer to each other. A
+reference that cannot be resolved keeps its last value: a running job is never stopped because a peer has no address.
+All jobs receive a new address concurrently, and those that must restart for it are serialized by disruption permits.
 
-A ready list is the exception: it holds the jobs that are serving, and the places of all jobs only while none is.
+A ready list is the exception: it contains only serving jobs, and falls back to all jobs while none is serving.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from rmctl.resources.names import ROLES, JobKey, job_key, people
 from rmctl.resources.substitution import NODE_ADDRESS
 
 PLACED = ("scheduled", "starting", "running", "stopping")
-"""Phases in which a job has a place on its node."""
+"""Phases in which a job is assigned to a node."""
 OWN_ADDRESS = f"${{{NODE_ADDRESS}}}"
-"""The address of the job itself, which its node fills in: it never has to restart because of its own move."""
+"""Placeholder for a job's own address. The node substitutes it, so a job's own move never forces another restart."""
 
 
 @dataclass(frozen=True)
 class Addressing:
-    """`documents` are the specs of jobs with the places of their peers."""
+    """The result of address resolution. `documents` are the job specs, including their peers' endpoints."""
 
     documents: Mapping[str, Document]
     uses: tuple[str, ...] = ()
     """The keys of all references."""
     waiting: str = ""
-    """Which changed job keeps its old spec, and for which address it waits."""
+    """Describes a changed job that keeps its old spec, and the address it is waiting for."""
 
 
 def with_addresses(
@@ -45,93 +45,98 @@ def with_addresses(
     held: Collection[str],
     jobs: Mapping[str, Job],
     neighbours: Neighbours,
-    present: Callable[[Job], Document],
+    current_document: Callable[[Job], Document],
 ) -> Addressing:
-    """Add the places to the specs of jobs. Those in `held` keep their `present` spec for now.
+    """Add peer endpoints to the job specs. Jobs in `held` keep their current spec for now.
 
-    So does a job that serves until all references of its new spec have a place.
+    A serving job also keeps its current spec until every reference in the new spec resolves.
     """
-    if not any(one.references for one in expected) and not any(job.spec.peers for job in jobs.values()):
+    if not any(expected_job.references for expected_job in expected) and not any(
+        job.spec.peers for job in jobs.values()
+    ):
         return Addressing(documents)
-    made, waiting = {}, ""
-    for one in expected:
-        name, job = one.key.wire, jobs.get(one.key.wire)
+    resolved_documents, waiting = {}, ""
+    for expected_job in expected:
+        name, job = expected_job.key.wire, jobs.get(expected_job.key.wire)
         old = {} if job is None else job.spec.peers
-        kept = {} if job is None else _kept(job)
-        needed = kept if name in held else _needed(one.references)
-        document, places = documents[name], _find(one.key, needed, old, neighbours)
-        missing = next((key for key, found in places.items() if not found), None)
+        current_references = {} if job is None else _current_port_requirements(job)
+        needed = current_references if name in held else _port_requirements(expected_job.references)
+        document, endpoints = documents[name], _resolve_references(expected_job.key, needed, old, neighbours)
+        missing = next((key for key, resolved in endpoints.items() if not resolved), None)
         if missing is not None and job is not None and is_serving(job):
-            waiting = waiting or f"{people(name)} waits for the address of {reference_of(missing).name}"
-            document, places = present(job), _find(one.key, kept, old, neighbours)
-        shown = {key: [_written(place) for place in found] for key, found in places.items()}
-        made[name] = without(document, "peers") | ({"peers": shown} if shown else {})
-    uses = sorted({reference.key for one in expected for reference in one.references})
-    return Addressing(made, tuple(uses), waiting)
+            waiting = waiting or f"{people(name)} is waiting for the address of {reference_of(missing).name}"
+            document, endpoints = (
+                current_document(job),
+                _resolve_references(expected_job.key, current_references, old, neighbours),
+            )
+        peers = {key: [_serialize(place) for place in resolved] for key, resolved in endpoints.items()}
+        resolved_documents[name] = without(document, "peers") | ({"peers": peers} if peers else {})
+    uses = sorted({reference.key for expected_job in expected for reference in expected_job.references})
+    return Addressing(resolved_documents, tuple(uses), waiting)
 
 
-def _needed(references: Iterable[JobReference]) -> dict[str, bool]:
-    """The keys of references, and whether they need a port."""
-    found: dict[str, bool] = {}
+def _port_requirements(references: Iterable[JobReference]) -> dict[str, bool]:
+    """Map each reference key to whether it needs a port."""
+    needs_port: dict[str, bool] = {}
     for reference in sorted(references, key=lambda reference: reference.key):
-        found[reference.key] = found.get(reference.key, False) or reference.field != "address"
-    return found
+        needs_port[reference.key] = needs_port.get(reference.key, False) or reference.field != "address"
+    return needs_port
 
 
-def _kept(job: Job) -> dict[str, bool]:
-    """The same for the present spec of a job."""
-    needed = _needed(job_references(text for _, text in job.spec.texts_with_references()))
+def _current_port_requirements(job: Job) -> dict[str, bool]:
+    """Map each reference key in the job's current spec to whether it needs a port."""
+    needed = _port_requirements(job_references(text for _, text in job.spec.texts_with_references()))
     return {
         key: needed.get(key, False) or any(place.port is not None for place in places)
         for key, places in job.spec.peers.items()
     }
 
 
-def _written(place: Place) -> Document:
+def _serialize(place: Place) -> Document:
     return place.model_dump(mode="json", by_alias=True, exclude_defaults=True)
 
 
-def _find(
+def _resolve_references(
     own: JobKey, keys: Mapping[str, bool], old: Mapping[str, Sequence[Place]], neighbours: Neighbours
 ) -> dict[str, tuple[Place, ...]]:
-    """The places for each key: the present ones, else the old ones."""
-    found = {}
+    """Resolve each key to its current endpoints, falling back to the previous ones."""
+    resolved = {}
     for key, with_port in keys.items():
         reference, before = reference_of(key), old.get(key, ())
-        resolve = {"all": _all_places, READY: _ready_places}.get(reference.field, _first_place)
+        resolve = {"all": _all_endpoints, READY: _ready_endpoints}.get(reference.field, _first_endpoint)
         places = resolve(own, reference, before, neighbours)
-        found[key] = tuple(place for place in places if place.port is not None or not with_port) or tuple(before)
-    return found
+        resolved[key] = tuple(place for place in places if place.port is not None or not with_port) or tuple(before)
+    return resolved
 
 
 def _roles(own: JobKey, reference: JobReference, before: Sequence[Place]) -> Iterable[str]:
-    """The copies to look into: the own one, or in another bundle the one that was used, then the primary."""
+    """Return the replicas to search: the job's own or, in another bundle, the last one used and then the primary."""
     if not reference.bundle:
         return (own.role,)
     used = [key.role for place in before[:1] if (key := job_key(place.job)) is not None]
     return dict.fromkeys((*used, *ROLES))
 
 
-def _first_place(
+def _first_endpoint(
     own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
 ) -> Sequence[Place]:
     for role in _roles(own, reference, before):
         key = JobKey(reference.bundle or own.bundle, role, reference.job)
         job = next((job for job in neighbours.jobs.get(key.bundle, ()) if job.name == key.wire), None)
-        place = None if job is None else _place(own, job, before, neighbours)
+        place = None if job is None else _endpoint_of(own, job, before, neighbours)
         if place is not None:
             return (place,)
     return ()
 
 
-def _all_places(
+def _all_endpoints(
     own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
 ) -> Sequence[Place]:
-    """Every job of the entry that has a place, or had one. None as long as some have not been planned yet."""
+    """Return the current or last endpoint of each job in the entry, or none while some await their first placement."""
     for role in _roles(own, reference, before):
         members = _members(own, reference, role, neighbours)
-        places = [_place(own, job, before, neighbours) for job in members]
-        if any(place is None and _untried(job) for place, job in zip(places, members, strict=True)):
+        places = [_endpoint_of(own, job, before, neighbours) for job in members]
+        if any(place is None and _awaits_first_placement(job) for place, job in zip(places, members, strict=True)):
             return ()
         if any(places):
             known = {place.job: place for place in before}
@@ -140,16 +145,16 @@ def _all_places(
     return ()
 
 
-def _ready_places(
+def _ready_endpoints(
     own: JobKey, reference: JobReference, before: Sequence[Place], neighbours: Neighbours
 ) -> Sequence[Place]:
-    """The ready jobs of the entry, each with the port of its instance: a deferred update may be about to change it."""
+    """Return the entry's ready jobs, each with its running instance's port, which a deferred update may change."""
     for role in _roles(own, reference, before):
         ready = filter(is_listed_as_ready, _members(own, reference, role, neighbours))
-        places = [place for job in ready if (place := _place(own, job, before, neighbours, job.status.ports))]
+        places = [place for job in ready if (place := _endpoint_of(own, job, before, neighbours, job.status.ports))]
         if places:
             return places
-    return _all_places(own, reference, before, neighbours)
+    return _all_endpoints(own, reference, before, neighbours)
 
 
 def _members(own: JobKey, reference: JobReference, role: str, neighbours: Neighbours) -> list[Job]:
@@ -158,18 +163,18 @@ def _members(own: JobKey, reference: JobReference, role: str, neighbours: Neighb
     return sorted(members, key=lambda job: job.spec.member)
 
 
-def _untried(job: Job) -> bool:
-    """Whether the job waits for its first plan."""
-    stays = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.by_clock
-    return job.status.phase == "pending" and not job.status.plans and not stays
+def _awaits_first_placement(job: Job) -> bool:
+    """Return True if the job is waiting for its first placement attempt."""
+    is_held = job.spec.placing_stopped or job.status.verdict is not None or not job.spec.active or job.spec.by_clock
+    return job.status.phase == "pending" and not job.status.plans and not is_held
 
 
-def _place(
+def _endpoint_of(
     own: JobKey, job: Job, before: Iterable[Place], neighbours: Neighbours, ports: Sequence[str] | None = None
 ) -> Place | None:
-    """The place of a job; the old value if it is the same, since that also has the node before.
+    """Return the job's endpoint. An unchanged endpoint is reused, because it also records the previous node.
 
-    `ports` default to those of its spec.
+    `ports` defaults to the ports in the job's spec.
     """
     name, port = people(job.name), first_port(job.spec.requirements.host_ports if ports is None else ports)
     if job.name == own.wire:

@@ -1,4 +1,4 @@
-"""Bundle: creates its jobs, rolls out changes, reports when it is broken, and deletes its jobs with it."""
+"""Reconciles a bundle: creates its jobs, rolls out changes, reports failures, and deletes the jobs on deletion."""
 
 from __future__ import annotations
 
@@ -55,14 +55,16 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     except Invalid as invalid:
         return _reject_spec(bundle, view, broken, str(invalid))
     documents = {
-        one.key.wire: wanted_document(bundle, one.document, jobs.get(one.key.wire), broken=broken is not None)
-        for one in expected
+        expected_job.key.wire: wanted_document(
+            bundle, expected_job.document, jobs.get(expected_job.key.wire), broken=broken is not None
+        )
+        for expected_job in expected
     }
     images, documents = pin_bundle(bundle, expected, documents, jobs, view.change.restorable)
     plan = plan_rollout(bundle, expected, documents, view, now)
-    present = partial(held_document, bundle, broken=broken is not None)
-    documents |= {name: present(jobs[name]) for name in plan.held}
-    addressing = with_addresses(expected, documents, plan.held, jobs, view.neighbours, present)
+    current_document = partial(held_document, bundle, broken=broken is not None)
+    documents |= {name: current_document(jobs[name]) for name in plan.held}
+    addressing = with_addresses(expected, documents, plan.held, jobs, view.neighbours, current_document)
     children = changes(bundle, expected, addressing.documents, jobs)
     status = _status(bundle, view, expected, broken, changed(plan, waiting=addressing.waiting))
     status = status.model_copy(update={"uses": addressing.uses, "images": images})
@@ -80,7 +82,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
 
 
 def _reject_spec(bundle: Bundle, view: BundleView, broken: bundle_status.Breakage | None, problem: str) -> Decision:
-    """The spec cannot be expanded since a template was deleted or changed: the present jobs stay as they are."""
+    """Report a spec that no longer expands because a template was deleted or changed. Existing jobs are left as is."""
     plan = RolloutPlan(bundle.status.rollout)
     status = _status(bundle, view, None, broken, plan, problem)
     return Decision(status, finalizers=_with_finalizer(bundle.finalizers), events=_events(bundle, status, ()))
@@ -94,13 +96,13 @@ def _status(
     plan: RolloutPlan,
     problem: str = "",
 ) -> BundleStatus:
-    """`expected` is None if the spec cannot be expanded; then the present jobs are counted."""
-    names = None if expected is None else {one.key.wire for one in expected}
+    """Build the status. `expected` is None if the spec cannot be expanded, in which case existing jobs are counted."""
+    names = None if expected is None else {expected_job.key.wire for expected_job in expected}
     jobs = [job for job in view.jobs if names is None or job.name in names]
     created = {job.name for job in jobs}
-    missing = [one.spec for one in expected or () if one.key.wire not in created]
+    missing = [expected_job.spec for expected_job in expected or () if expected_job.key.wire not in created]
     job_counts = bundle_status.counts(jobs, len(missing))
-    found: tuple[Condition | None, ...] = (
+    candidates: tuple[Condition | None, ...] = (
         bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem),
         bundle_status.available_condition(bundle, jobs, missing),
         bundle_status.resilience_condition(bundle, jobs, view.domains),
@@ -108,7 +110,7 @@ def _status(
     )
     return BundleStatus(
         observed_generation=bundle.generation,
-        conditions=tuple(one for one in found if one is not None),
+        conditions=tuple(candidate for candidate in candidates if candidate is not None),
         state="live" if broken is None else "broken",
         replica_count=bundle.spec.replica_count,
         jobs=job_counts,
@@ -121,9 +123,9 @@ def _status(
 
 
 def _deleting(bundle: Bundle, view: BundleView) -> Decision:
-    """Delete every job; each stops its instance first. The bundle goes once no job is left."""
-    left = len(view.jobs)
-    message = deletion.progress(f"{counted(left, 'job')} left to stop" if left else "")
+    """Delete every job; each stops its instance first. The bundle is removed once no jobs remain."""
+    remaining = len(view.jobs)
+    message = deletion.progress(f"{counted(remaining, 'job')} left to stop" if remaining else "")
     message += bundle_status.deletion_way_out(view.jobs)
     status = BundleStatus(
         observed_generation=bundle.generation,
@@ -133,11 +135,11 @@ def _deleting(bundle: Bundle, view: BundleView) -> Decision:
         jobs=bundle_status.counts(view.jobs),
     )
     children = tuple(Delete(job.ref) for job in view.jobs if not job.deleting)
-    if left:
+    if remaining:
         return Decision(status, children=children)
-    rest = tuple(name for name in bundle.finalizers if name != JOBS_FINALIZER)
-    events = (Event("BundleDeleted", "deleted"),) if JOBS_FINALIZER in bundle.finalizers else ()
-    return Decision(status, finalizers=rest, events=events)
+    finalizers = tuple(name for name in bundle.finalizers if name != JOBS_FINALIZER)
+    events = (Event("BundleDeleted", "bundle deleted"),) if JOBS_FINALIZER in bundle.finalizers else ()
+    return Decision(status, finalizers=finalizers, events=events)
 
 
 def _with_finalizer(finalizers: tuple[str, ...]) -> tuple[str, ...] | None:

@@ -1,4 +1,4 @@
-"""The jobs of a bundle as they should be stored."""
+"""Computes the desired specs of a bundle's jobs, and the writes needed to reach them."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import Ref
 
 VERBS = ("active",)
-"""Set by `rmctl start` and `rmctl stop`; the bundle does not change it."""
+"""Fields set by `rmctl start` and `rmctl stop`, which the bundle never overwrites."""
 MOST_REMEMBERED = 1024
-"""The expansions of at most so many bundles are cached; the oldest is dropped first."""
+"""Maximum number of bundles whose expansion is cached. The oldest entry is evicted first."""
 
 
 def wanted_document(bundle: Bundle, document: Document, job: Job | None, *, broken: bool) -> Document:
-    """The spec that a job should have. If both the bundle and the job were restarted, the later restart counts.
+    """Return the job's desired spec. If both the bundle and the job were restarted, the later restart wins.
 
-    Jobs by the clock keep to their times: neither a restart of the bundle nor a broken one concerns them.
+    Cron jobs follow their schedule and are unaffected when the bundle is restarted or broken.
     """
     own = None if job is None else job.spec.restarted_at
     restarted = own if "schedule" in document else latest((own, bundle.spec.restarted_at))
-    return _completed(bundle, document, restarted, broken=broken)
+    return _with_bundle_fields(bundle, document, restarted, broken=broken)
 
 
 def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
-    """The present spec of a job, which a rollout does not change yet."""
-    return _completed(bundle, job.document, job.spec.restarted_at, broken=broken)
+    """Return the current spec of a job that the rollout has not reached yet."""
+    return _with_bundle_fields(bundle, job.document, job.spec.restarted_at, broken=broken)
 
 
-def _completed(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
+def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
     return {
         **without(document, *VERBS, "restartedAt", "placingStopped", "historyGeneration"),
         "historyGeneration": bundle.generation,
@@ -51,51 +51,51 @@ def changes(
     jobs: Mapping[str, Job],
 ) -> tuple[Apply | Delete, ...]:
     """The jobs to create, update and delete."""
-    made: list[Apply | Delete] = []
+    writes: list[Apply | Delete] = []
     names = set()
-    for one in expected:
-        name = one.key.wire
+    for expected_job in expected:
+        name = expected_job.key.wire
         names.add(name)
         job, document = jobs.get(name), documents[name]
-        if job is not None and (job.deleting or _same(job, document, one.labels)):
+        if job is not None and (job.deleting or _is_up_to_date(job, document, expected_job.labels)):
             continue
         ref = Ref("job", name, bundle.project)
-        made.append(Apply(ref, document, labels=one.labels, finalizers=(INSTANCE_FINALIZER,)))
-    made += [Delete(job.ref) for name, job in jobs.items() if name not in names and not job.deleting]
-    return tuple(made)
+        writes.append(Apply(ref, document, labels=expected_job.labels, finalizers=(INSTANCE_FINALIZER,)))
+    writes += [Delete(job.ref) for name, job in jobs.items() if name not in names and not job.deleting]
+    return tuple(writes)
 
 
 def texts_of(children: Iterable[Apply | Delete], expected: Iterable[Expected]) -> Mapping[str, str]:
-    """The texts of the files of jobs that are written now, by digest. Those of a held spec are stored already."""
-    known = {digest: text for one in expected for digest, text in one.texts.items()}
+    """Return the file contents of the jobs being written, by digest. Those of a held spec are already stored."""
+    texts = {digest: text for expected_job in expected for digest, text in expected_job.texts.items()}
     files = (file for child in children if isinstance(child, Apply) for file in child.spec.get("files", {}).values())
-    named = dict.fromkeys(file["digest"] for file in files if "digest" in file)
-    return {digest: known[digest] for digest in named if digest in known}
+    digests = dict.fromkeys(file["digest"] for file in files if "digest" in file)
+    return {digest: texts[digest] for digest in digests if digest in texts}
 
 
-def _same(job: Job, document: Document, labels: Mapping[str, str]) -> bool:
+def _is_up_to_date(job: Job, document: Document, labels: Mapping[str, str]) -> bool:
     return without(job.document, *VERBS) == document and labels.items() <= job.labels.items()
 
 
-class _Known(NamedTuple):
+class _CacheEntry(NamedTuple):
     document: Document
     templates: Mapping[str, TemplateSpec]
     expected: tuple[Expected, ...]
 
 
 class ExpansionCache:
-    """Keeps the expansions of bundles until the bundle or a template changes. Thread-safe."""
+    """Caches each bundle's expansion until the bundle or one of its templates changes. Thread-safe."""
 
     def __init__(self) -> None:
-        self._known: dict[str, _Known] = {}
+        self._entries: dict[str, _CacheEntry] = {}
 
     def expanded(self, bundle: Bundle, templates: Mapping[str, TemplateSpec]) -> tuple[Expected, ...]:
-        """Raises Invalid, as `expand` does."""
-        known = self._known.get(bundle.uid)
-        if known is not None and known.document == bundle.document and known.templates == templates:
-            return known.expected
-        made = expand(bundle.name, bundle.spec, templates)
-        self._known[bundle.uid] = _Known(bundle.document, templates, made)
-        if len(self._known) > MOST_REMEMBERED:
-            self._known.pop(next(iter(self._known)), None)
-        return made
+        """Return the bundle's expected jobs. Raises Invalid if the spec cannot be expanded."""
+        cached = self._entries.get(bundle.uid)
+        if cached is not None and cached.document == bundle.document and cached.templates == templates:
+            return cached.expected
+        expected = expand(bundle.name, bundle.spec, templates)
+        self._entries[bundle.uid] = _CacheEntry(bundle.document, templates, expected)
+        if len(self._entries) > MOST_REMEMBERED:
+            self._entries.pop(next(iter(self._entries)), None)
+        return expected

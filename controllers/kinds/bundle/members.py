@@ -1,4 +1,4 @@
-"""The jobs of entries with `count`, as their bundle reports them: how many are ready, and whether they share a node."""
+"""Status of job entries with a `count`: how many replicas are ready, and whether they share a node."""
 
 from __future__ import annotations
 
@@ -13,35 +13,37 @@ from rmctl.resources.names import people
 
 
 def counted_entries(bundle: Bundle) -> tuple[JobEntry, ...]:
-    """The entries that make several jobs, without those that run by the clock."""
+    """Return the entries that create more than one job, excluding cron jobs."""
     return tuple(entry for entry in bundle.spec.jobs if entry.count > 1 and entry.schedule is None)
 
 
 def member_counts(bundle: Bundle, jobs: Sequence[Job]) -> dict[str, MemberCounts]:
-    """By entry, over both copies."""
+    """Return the desired and ready counts per entry, across both the primary and the backup."""
     ready = [job.spec.entry for job in jobs if is_serving(job) and is_ready(job)]
-    copies = bundle.spec.replica_count
+    replicas = bundle.spec.replica_count
     return {
-        entry.job_name: MemberCounts(wanted=entry.count * copies, ready=ready.count(entry.job_name))
+        entry.job_name: MemberCounts(wanted=entry.count * replicas, ready=ready.count(entry.job_name))
         for entry in counted_entries(bundle)
     }
 
 
 def lacking_members(bundle: Bundle, jobs: Sequence[Job]) -> str:
-    """`; 4 of 5 web ready` for each entry whose jobs are not all ready."""
+    """Return a suffix such as `; 4 of 5 web ready` for each entry that is not fully ready."""
     counts = member_counts(bundle, jobs).items()
-    return "".join(f"; {one.ready} of {one.wanted} {name} ready" for name, one in counts if one.ready < one.wanted)
+    return "".join(
+        f"; {count.ready} of {count.wanted} {name} ready" for name, count in counts if count.ready < count.wanted
+    )
 
 
 def replaceable(bundle: Bundle) -> frozenset[str]:
-    """The entries of which one job in a copy is enough for that copy to be available."""
-    return frozenset(one.job_name for one in counted_entries(bundle) if one.requirements.essential is None)
+    """Return the entries that need only one running job for a replica to count as available."""
+    return frozenset(entry.job_name for entry in counted_entries(bundle) if entry.requirements.essential is None)
 
 
 def on_one_node(bundle: Bundle, jobs: Sequence[Job]) -> Iterator[tuple[str, Job]]:
-    """A text for each entry whose jobs of one copy are all on one node, and one of these jobs.
+    """Yield a message and a sample job for each entry whose primary or backup jobs are all on one node.
 
-    Jobs that have to share their node with others are left out.
+    Co-located jobs are ignored.
     """
     for entry in counted_entries(bundle):
         for role in ("primary", "backup"):

@@ -1,4 +1,4 @@
-"""A bundle's rollout: describes its jobs to `next_batch`, and turns the answer into its status."""
+"""Plans a bundle's rollout by passing its jobs to `next_batch` and converting the result to a status."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rmctl.resources.values import changed
 
 @dataclass(frozen=True)
 class RolloutPlan:
-    """`held` are the names of jobs that keep their old spec for now."""
+    """The next step of a rollout. `held` names the jobs that keep their old spec for now."""
 
     rollout: Rollout
     held: frozenset[str] = frozenset()
@@ -29,13 +29,13 @@ class RolloutPlan:
     failed: str = ""
     """Why the rollout has halted."""
     stalled: str = ""
-    """The same, with what would help."""
+    """The halt reason, followed by a suggested fix."""
     progress: str = ""
     """What the rollout is waiting for."""
     backup_problem: str = ""
-    """Which backup job is unschedulable, and what would help."""
+    """Describes an unschedulable backup job, with a suggested fix."""
     waiting: str = ""
-    """Which job keeps its old spec since another one has no address yet."""
+    """Describes a job that keeps its old spec because a peer has no address yet."""
 
     @property
     def rolling(self) -> bool:
@@ -50,9 +50,15 @@ def plan_rollout(
     now: float,
 ) -> RolloutPlan:
     jobs, neighbours = {job.name: job for job in view.jobs}, view.neighbours
-    wanted = {made.key.wire: _wanted_spec(made, documents[made.key.wire]) for made in expected}
-    members = [_member(bundle, made, wanted[made.key.wire], jobs.get(made.key.wire), neighbours) for made in expected]
-    outdated = ((jobs[member.name].spec, wanted[member.name]) for member in members if member.state == "outdated")
+    desired = {
+        expected_job.key.wire: _desired_spec(expected_job, documents[expected_job.key.wire])
+        for expected_job in expected
+    }
+    members = [
+        _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), neighbours)
+        for expected_job in expected
+    ]
+    outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
     batch = next_batch(members, _version(expected), policy, bundle.status.rollout, now)
     updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
@@ -66,42 +72,48 @@ def plan_rollout(
     return changed(plan, failed=failed, stalled=describe_halt(failed, bundle, has_held_jobs=bool(batch.held)))
 
 
-def _wanted_spec(made: Expected, document: Document) -> JobSpec:
-    """Of the fields that the bundle adds to the expanded spec, only a restart changes the version."""
-    if document.get("restartedAt") == made.document.get("restartedAt"):
-        return made.spec
+def _desired_spec(expected_job: Expected, document: Document) -> JobSpec:
+    """Return the desired spec. Of the fields that the bundle adds, only `restartedAt` affects the version."""
+    if document.get("restartedAt") == expected_job.document.get("restartedAt"):
+        return expected_job.spec
     return JobSpec.model_validate(document)
 
 
-def _member(bundle: Bundle, made: Expected, wanted: JobSpec, job: Job | None, neighbours: Neighbours) -> Member:
-    label, group = made.key.people, wanted.entry
+def _member(
+    bundle: Bundle, expected_job: Expected, desired: JobSpec, job: Job | None, neighbours: Neighbours
+) -> Member:
+    label, group = expected_job.key.people, desired.entry
     if job is None or job.deleting:
-        return Member(made.key.wire, label, group, "missing", backup=wanted.role == "backup", exempt=is_exempt(wanted))
-    outdated = spec_version(job.spec) != spec_version(wanted)
-    excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(made, neighbours)
+        return Member(
+            expected_job.key.wire, label, group, "missing", backup=desired.role == "backup", exempt=is_exempt(desired)
+        )
+    outdated = spec_version(job.spec) != spec_version(desired)
+    excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(expected_job, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
-    gets_another_try = job.status.history_generation < bundle.generation
-    return changed(member, stuck="") if gets_another_try else member
+    will_retry = job.status.history_generation < bundle.generation
+    return changed(member, stuck="") if will_retry else member
 
 
-def _uses_disturbed_job(made: Expected, neighbours: Neighbours) -> bool:
+def _uses_disturbed_job(expected_job: Expected, neighbours: Neighbours) -> bool:
     return any(
         other.status.disruption is not None
-        for reference in made.references
-        for other in neighbours.jobs.get(reference.bundle or made.key.bundle, ())
-        if reference.job in (other.spec.job_name, other.spec.entry) and other.name != made.key.wire
+        for reference in expected_job.references
+        for other in neighbours.jobs.get(reference.bundle or expected_job.key.bundle, ())
+        if reference.job in (other.spec.job_name, other.spec.entry) and other.name != expected_job.key.wire
     )
 
 
 def _version(expected: Sequence[Expected]) -> Version:
-    """The first job of each replica stands for its entry, so that `count` is not part of the version.
+    """Return the rollout version. Only each entry's first job per replica is hashed, so `count` does not affect it.
 
-    Probes restart nothing, but they are part of it: correcting one has to end the halt that it caused.
+    Probes are included even though they cause no restart, so that fixing a probe clears the halt that it caused.
     """
     versions: dict[str, list[object]] = {}
-    for made in expected:
-        if made.spec.member == 1:
-            versions.setdefault(made.spec.entry, []).append([spec_version(made.spec), *map(made.document.get, PROBES)])
+    for expected_job in expected:
+        if expected_job.spec.member == 1:
+            versions.setdefault(expected_job.spec.entry, []).append(
+                [spec_version(expected_job.spec), *map(expected_job.document.get, PROBES)]
+            )
     groups = {entry: fingerprint({"replicas": replicas})[:16] for entry, replicas in versions.items()}
     return Version(fingerprint(groups)[:16], groups)
 
@@ -124,9 +136,9 @@ def _unschedulable_backup(members: Sequence[Member], jobs: Mapping[str, Job]) ->
         job = jobs.get(member.name) if member.backup else None
         if job is None or job.status.observed_generation != job.generation:
             continue
-        refusal = conditions.find(job.status.conditions, "Unschedulable")
-        if refusal is not None and refusal.status == "True":
-            way_out = f"`rmctl why job/{member.label}` suggests a way out"
-            alternative = "under update.strategy allAtOnce the primary does not wait"
-            return f"{member.label} has no place: {refusal.message}. {way_out}; {alternative}"
+        unschedulable = conditions.find(job.status.conditions, "Unschedulable")
+        if unschedulable is not None and unschedulable.status == "True":
+            remedy = f"`rmctl why job/{member.label}` suggests a fix"
+            alternative = "with update.strategy allAtOnce, the primary does not wait"
+            return f"{member.label} is unschedulable: {unschedulable.message}. {remedy}; {alternative}"
     return ""

@@ -1,4 +1,4 @@
-"""The status of a bundle: counts, resilience, and its conditions."""
+"""Computes a bundle's status: job counts, resilience and conditions."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from rmctl.resources.kinds.job import Job, JobSpec, Verdict
 from rmctl.resources.names import JobKey
 
 STALLED = {"RestartCeiling": "RestartCeiling", "InvalidSpec": "InvalidSpec", "Dropped": "JobDropped"}
-"""The reason of the bundle's Stalled condition, by the terminal reason of a job."""
+"""Maps a job's terminal reason to the reason of the bundle's Stalled condition."""
 LACKING = ("DataLost", "NoProgram", "NoImage", "NotShared", "FilesRefused")
-"""Reasons of jobs that wait for a person, and go on by themselves then."""
+"""Reasons of jobs that need operator action, after which they resume automatically."""
 WORST = ("CrashLooping", *LACKING, "NoFit", "Recovering", "NodeSilent", "Paused")
-"""Reasons of jobs that the bundle takes over, the worst first."""
+"""Job reasons that propagate to the bundle, most severe first."""
 BUNDLE_REASONS = {"NotReady": "Recovering", "Broken": "Recovering"}
-COMPLIES = "both copies comply with the policy"
+COMPLIES = "both replicas comply with the policy"
 DOWN = ("backoff", "dropped")
-"""Phases in which a backup job that should run does not, and is not starting."""
+"""Phases in which a backup job is neither running nor starting, although it should be."""
 
 
 class Breakage(NamedTuple):
@@ -34,7 +34,7 @@ class Breakage(NamedTuple):
 
 
 def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
-    """`missing` is the number of jobs that are not created yet."""
+    """Count the jobs by state. `missing` is the number of jobs not yet created."""
     services = _services(jobs)
     phases = [job.status.phase for job in services]
     return JobCounts(
@@ -50,20 +50,20 @@ def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
 
 
 def _services(jobs: Sequence[Job]) -> list[Job]:
-    """Without the jobs by the clock: whether one of these runs, or its last run failed, says nothing of the bundle."""
+    """Exclude cron jobs, whose runs and failures do not affect the bundle's health."""
     return [job for job in jobs if not job.spec.by_clock]
 
 
 def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | None:
-    """The essential job that is given up and so breaks the bundle. A changed bundle starts afresh."""
-    ended = [job for job in jobs if job.spec.requirements.essential and gave_up(bundle, job)]
-    if not ended:
+    """Return the failed essential job that breaks the bundle, if any. Changing the bundle resets this."""
+    failed = [job for job in jobs if job.spec.requirements.essential and gave_up(bundle, job)]
+    if not failed:
         return None
     before = bundle.status.broken
-    names = [people(job) for job in ended]
+    names = [people(job) for job in failed]
     if before is not None and before.job in names:
-        ended = [job for job in ended if people(job) == before.job]
-    job = ended[0]
+        failed = [job for job in failed if people(job) == before.job]
+    job = failed[0]
     verdict, text = job.status.verdict, job.status.terminal or ""
     assert verdict is not None
     since = before.since if before is not None and (before.job, before.reason) == (people(job), text) else now
@@ -71,12 +71,12 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | N
 
 
 def gave_up(bundle: Bundle, job: Job) -> bool:
-    """Whether the job was given up under the present generation of the bundle."""
+    """Return True if the job failed permanently under the bundle's current generation."""
     return job.status.verdict is not None and _is_current(bundle, job) and not job.deleting
 
 
 def _is_current(bundle: Bundle, job: Job) -> bool:
-    """Whether the job has seen the present generation of the bundle: a restart or a change gives it another try."""
+    """Return True if the job has observed the bundle's current generation. A restart or an edit allows a retry."""
     return job.status.history_generation >= bundle.generation
 
 
@@ -87,12 +87,12 @@ def people(job: Job) -> str:
 def ready_condition(
     bundle: Bundle,
     jobs: Sequence[Job],
-    numbers: JobCounts,
+    job_counts: JobCounts,
     broken_by: Breakage | None,
     plan: RolloutPlan,
     problem: str,
 ) -> Condition:
-    summary = _describe_counts(numbers) + lacking_members(bundle, jobs)
+    summary = _describe_counts(job_counts) + lacking_members(bundle, jobs)
     if broken_by is not None:
         cause = broken_by.verdict.message
         return condition("Ready", False, "Broken", f"is broken by {broken_by.status.job}: {cause}")
@@ -101,7 +101,7 @@ def ready_condition(
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
     dropped = [people(job) for job in jobs if gave_up(bundle, job)]
     if dropped:
-        return condition("Ready", False, "JobDropped", f"{summary}; given up: {', '.join(dropped)}")
+        return condition("Ready", False, "JobDropped", f"{summary}; failed: {', '.join(dropped)}")
     services = _services(jobs)
     reasons = [_reason(job) for job in services]
     worst = next((reason for reason in WORST if reason in reasons), None)
@@ -109,32 +109,32 @@ def ready_condition(
         status = None if worst == "NodeSilent" else False
         return condition("Ready", status, worst, summary + _warnings(worst, services, plan))
     if plan.rolling:
-        done = f"{plan.rollout.updated} of {plan.rollout.total} jobs run the new spec"
+        done = f"{plan.rollout.updated} of {plan.rollout.total} jobs updated"
         progress = "; ".join(filter(None, (done, plan.progress, plan.waiting)))
         message = f"has halted: {plan.failed}" if plan.failed else progress
         return condition("Ready", False, "RollingOut", message)
-    if numbers.total != len(jobs) or not all(map(is_ready, services)):
+    if job_counts.total != len(jobs) or not all(map(is_ready, services)):
         return condition("Ready", False, "Starting", summary)
-    if numbers.scheduled and numbers.dormant == len(services):
+    if job_counts.scheduled and job_counts.dormant == len(services):
         return condition("Ready", True, "Scheduled", summary + _failed_runs(jobs))
-    if numbers.dormant == numbers.total:
+    if job_counts.dormant == job_counts.total:
         return condition("Ready", True, "Dormant", dormant(people(jobs[0])))
-    if numbers.completed == numbers.total:
-        return condition("Ready", True, "Completed", "all jobs completed" if numbers.total > 1 else "its job completed")
+    if job_counts.completed == job_counts.total:
+        return condition("Ready", True, "Completed", "all jobs completed" if job_counts.total > 1 else "job completed")
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)
     return condition("Ready", True, "AllRunning", summary + details)
 
 
 def _failed_runs(jobs: Sequence[Job]) -> str:
-    """The jobs by the clock whose last run failed or did not start."""
-    clocks = ((job.spec.job_name, job.status.schedule) for job in jobs)
-    failed = [name for name, clock in clocks if clock is not None and clock.problem is not None]
+    """Return a suffix listing the cron jobs whose last run failed or did not start."""
+    schedules = ((job.spec.job_name, job.status.schedule) for job in jobs)
+    failed = [name for name, schedule in schedules if schedule is not None and schedule.problem is not None]
     return f"; last run failed: {', '.join(failed)}" if failed else ""
 
 
 def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
     breaks = reason == "CrashLooping" and any(map(_next_exit_breaks, jobs))
-    text = "; one more exit breaks it" if breaks else ""
+    text = "; one more exit will break the bundle" if breaks else ""
     if reason == "NoFit" and plan.progress and not plan.backup_problem:
         text += f"; {plan.progress}"
     if plan.backup_problem:
@@ -145,7 +145,7 @@ def _warnings(reason: str, jobs: Sequence[Job], plan: RolloutPlan) -> str:
 
 
 def deletion_way_out(jobs: Sequence[Job]) -> str:
-    """What helps a job whose deletion waits for a silent node; empty if there is none."""
+    """Return a hint for a job whose deletion is blocked by an unresponsive node, or an empty string."""
     for job in jobs:
         if blocker := job.blocker_for("Deleting"):
             return f"; {people(job)} {blocker}"
@@ -153,26 +153,26 @@ def deletion_way_out(jobs: Sequence[Job]) -> str:
 
 
 def available_condition(bundle: Bundle, jobs: Sequence[Job], missing: Sequence[JobSpec] = ()) -> Condition | None:
-    """Whether one copy runs completely, without its non-essential jobs. None if no job is meant to run.
+    """Return whether all essential jobs of at least one replica are running, or None if no job should be running.
 
-    Of an entry with `count` one job is enough. `missing` are the specs of jobs that are not created yet.
+    An entry with a `count` needs only one running job. `missing` holds the specs of jobs not yet created.
     """
-    counted_in = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.by_clock]
-    copies = {
-        role: list(_needed([job for job in counted_in if job.spec.role == role], replaceable(bundle)))
+    relevant = [job for job in jobs if job.status.phase not in ("dormant", "completed") and not job.spec.by_clock]
+    replicas = {
+        role: list(_required_groups([job for job in relevant if job.spec.role == role], replaceable(bundle)))
         for role in ("primary", "backup")
     }
-    incomplete = {one.role for one in missing if one.active and one.requirements.essential and not one.by_clock}
-    if not any(copies.values()) and not incomplete:
+    incomplete = {spec.role for spec in missing if spec.active and spec.requirements.essential and not spec.by_clock}
+    if not any(replicas.values()) and not incomplete:
         return None
-    complete = {role: needed for role, needed in copies.items() if needed and role not in incomplete}
+    complete = {role: needed for role, needed in replicas.items() if needed and role not in incomplete}
     for role, reason in (("primary", "PrimaryRunning"), ("backup", "BackupRunning")):
         if role in complete and all(any(map(is_serving, jobs)) for jobs in complete[role]):
-            return condition("Available", True, reason, f"the {role} copy runs")
+            return condition("Available", True, reason, f"the {role} replica is running")
     unknown = [role for role, needed in complete.items() if all(any(map(_may_run, jobs)) for jobs in needed)]
     if unknown:
-        return condition("Available", None, "NoCopyRunning", f"the state of the {unknown[0]} copy is unknown")
-    return condition("Available", False, "NoCopyRunning", "no copy runs completely")
+        return condition("Available", None, "NoCopyRunning", f"the state of the {unknown[0]} replica is unknown")
+    return condition("Available", False, "NoCopyRunning", "no replica is fully running")
 
 
 def stalled_condition(
@@ -196,61 +196,62 @@ def stalled_condition(
     return None
 
 
-def _describe_counts(numbers: JobCounts) -> str:
-    services = numbers.total - numbers.scheduled
-    by_clock = f"{counted(numbers.scheduled, 'job')} by the clock" if numbers.scheduled else ""
-    if by_clock and services == numbers.dormant:
-        return by_clock
-    verb = "jobs run" if services != 1 else "job runs"
-    parts = [f"{numbers.running} of {services} {verb}"]
-    waits = "waits" if numbers.waiting == 1 else "wait"
-    rest: Iterable[tuple[int, str]] = (
-        (numbers.waiting, waits),
-        (numbers.dormant, "dormant"),
-        (numbers.completed, "completed"),
-        (numbers.dropped, "dropped"),
-        (numbers.moving, "moving"),
+def _describe_counts(job_counts: JobCounts) -> str:
+    services = job_counts.total - job_counts.scheduled
+    cron_jobs = counted(job_counts.scheduled, "cron job") if job_counts.scheduled else ""
+    if cron_jobs and services == job_counts.dormant:
+        return cron_jobs
+    label = "jobs running" if services != 1 else "job running"
+    parts = [f"{job_counts.running} of {services} {label}"]
+    other_counts: Iterable[tuple[int, str]] = (
+        (job_counts.waiting, "waiting"),
+        (job_counts.dormant, "dormant"),
+        (job_counts.completed, "completed"),
+        (job_counts.dropped, "failed"),
+        (job_counts.moving, "moving"),
     )
-    return ", ".join([*parts, *(f"{number} {word}" for number, word in rest if number), *filter(None, [by_clock])])
+    return ", ".join(
+        [*parts, *(f"{number} {word}" for number, word in other_counts if number), *filter(None, [cron_jobs])]
+    )
 
 
 def _reason(job: Job) -> str:
-    found = ready_of(job)
-    if found is None or found.status == "True":
+    ready = ready_of(job)
+    if ready is None or ready.status == "True":
         return ""
-    return BUNDLE_REASONS.get(found.reason, found.reason)
+    return BUNDLE_REASONS.get(ready.reason, ready.reason)
 
 
 def _next_exit_breaks(job: Job) -> bool:
-    """Whether the next exit breaks the bundle. A restart that is due counts as used."""
-    made = job.status.restarts.last_hour + job.status.owes_restart
+    """Return True if the job's next exit will break the bundle. A pending restart counts as used."""
+    used = job.status.restarts.last_hour + job.status.owes_restart
     ceiling = job.status.restarts.ceiling
-    return ceiling is not None and made >= ceiling and job.spec.requirements.essential
+    return ceiling is not None and used >= ceiling and job.spec.requirements.essential
 
 
-def _needed(jobs: Sequence[Job], entries: Collection[str]) -> Iterator[Sequence[Job]]:
-    """The jobs of a copy of which one each must run: every essential job, and all of an entry together."""
+def _required_groups(jobs: Sequence[Job], entries: Collection[str]) -> Iterator[Sequence[Job]]:
+    """Yield the groups that each need one running job: each essential job alone, and each of `entries` as a whole."""
     yield from ([job] for job in jobs if job.spec.requirements.essential)
     for entry in entries:
-        same = [job for job in jobs if job.spec.entry == entry and not job.spec.requirements.essential]
-        if same:
-            yield same
+        members = [job for job in jobs if job.spec.entry == entry and not job.spec.requirements.essential]
+        if members:
+            yield members
 
 
 def _may_run(job: Job) -> bool:
-    """Whether the job is ready, or may be: it is paused, or its node is silent."""
-    found = ready_of(job)
-    return found is not None and (found.status != "False" or found.reason == "Paused")
+    """Return True if the job is ready, or might be because it is paused or its node is unresponsive."""
+    ready = ready_of(job)
+    return ready is not None and (ready.status != "False" or ready.reason == "Paused")
 
 
 def _restarts(jobs: Sequence[Job]) -> str:
-    made = sum(job.status.restarts.last_hour for job in jobs)
-    return f"; {counted(made, 'restart')} in the last hour" if made else ""
+    restarts = sum(job.status.restarts.last_hour for job in jobs)
+    return f"; {counted(restarts, 'restart')} in the last hour" if restarts else ""
 
 
 def _zones(jobs: Sequence[Job]) -> str:
-    copies = list(_zones_of(jobs))
-    return f"; {', '.join(copies)}" if len(copies) == 2 else ""
+    replicas = list(_zones_of(jobs))
+    return f"; {', '.join(replicas)}" if len(replicas) == 2 else ""
 
 
 def _zones_of(jobs: Sequence[Job]) -> Iterator[str]:
@@ -261,21 +262,23 @@ def _zones_of(jobs: Sequence[Job]) -> Iterator[str]:
 
 
 def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[str, Domain]) -> Condition | None:
-    """None as long as neither the policy was violated nor all jobs of an entry with `count` were on one node."""
+    """Return None until the policy is violated or all jobs of an entry with a `count` share one node."""
     policy, services = bundle.spec.resilience_policy, _services(jobs)
-    found = [] if policy is None else list(_violations(policy, services, domains))
-    shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in found)
+    violations = [] if policy is None else list(_violations(policy, services, domains))
+    shared = any(reason in ("SameNode", "SameAz", "SameCloud") for reason, _ in violations)
     backup = next((job for job in jobs if job.spec.role == "backup"), None)
-    better = backup if shared else None
+    job_to_move = backup if shared else None
     for text, job in on_one_node(bundle, services):
-        found.append(("SameNode", text))
-        better = better or job
-    if found:
-        cure = "" if better is None else f". `rmctl migrate {people(better)}` looks for a better place"
-        return condition("ResilienceDegraded", True, found[0][0], "; ".join(text for _, text in found) + cure)
+        violations.append(("SameNode", text))
+        job_to_move = job_to_move or job
+    if violations:
+        remedy = "" if job_to_move is None else f". Run `rmctl migrate {people(job_to_move)}` to find a better node"
+        return condition(
+            "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
+        )
     if conditions.find(bundle.status.conditions, "ResilienceDegraded") is None:
         return None
-    spread = "the jobs of each entry with count are on several nodes"
+    spread = "the jobs of each entry with count are spread across nodes"
     return condition("ResilienceDegraded", False, "Compliant", COMPLIES if policy is not None else spread)
 
 
@@ -288,9 +291,9 @@ def _violations(
         "SameAz": (policy.same_az, {d.zone for d in primary} & {d.zone for d in backup} - {""}, "zone"),
         "SameCloud": (policy.same_cloud, {d.cloud for d in primary} & {d.cloud for d in backup} - {""}, "cloud"),
     }
-    for reason, (flag, common, what) in shared.items():
+    for reason, (flag, common, domain_kind) in shared.items():
         if flag == "forbid" and common:
-            yield reason, f"{reason}: both copies are in {what} {', '.join(sorted(common))}"
+            yield reason, f"{reason}: both replicas share {domain_kind} {', '.join(sorted(common))}"
     if policy.same_az == "forbid" and not shared["SameAz"][1] and (unknown := _without_zone(primary, backup)):
         problem = f"the zone of {', '.join(unknown)} is unknown"
         yield "ZoneUnknown", f"ZoneUnknown: {problem} (set the tier's zones, or the agent's --zone)"
@@ -298,7 +301,7 @@ def _violations(
         where = ", ".join(sorted(d.node for d in primary if not d.durable))
         yield (
             "InterruptiblePrimary",
-            f"InterruptiblePrimary: the provider may reclaim {where}, and no durable backup runs",
+            f"InterruptiblePrimary: the provider may reclaim {where}, and no durable backup is running",
         )
     down = sorted(job.spec.job_name for job in jobs if job.spec.role == "backup" and _is_down(job))
     if down and primary:
@@ -317,24 +320,24 @@ def _domains_of(jobs: Sequence[Job], role: str, domains: Mapping[str, Domain]) -
 
 
 def _is_down(job: Job) -> bool:
-    """Whether the job should run and does not. A job that waits for its first plan is not down."""
-    waits = job.status.phase == "pending" and (job.status.plans > 0 or job.status.ever_ran)
-    return job.spec.active and not job.deleting and (job.status.phase in DOWN or waits)
+    """Return True if the job should be running but is not. A job awaiting its first placement is not down."""
+    is_waiting = job.status.phase == "pending" and (job.status.plans > 0 or job.status.ever_ran)
+    return job.spec.active and not job.deleting and (job.status.phase in DOWN or is_waiting)
 
 
 def deletion_time(bundle: Bundle, jobs: Sequence[Job], now: float) -> float | None:
-    """`deleteAfterSeconds` after the last job has ended; None while one may still run. Housekeeping deletes it then."""
+    """Return when housekeeping deletes the bundle: `deleteAfterSeconds` after the last job ends, or None until then."""
     delay = bundle.spec.delete_after_seconds
     if delay is None or not jobs or not all(map(_has_ended, jobs)):
         return None
     ends = [job.status.last_exit.at for job in jobs if job.status.last_exit is not None]
-    if len(ends) < len(jobs):  # one was given up before it ran
+    if len(ends) < len(jobs):  # a job failed without ever running
         return now + delay if bundle.status.delete_at is None else bundle.status.delete_at
     return max(ends) + delay
 
 
 def _has_ended(job: Job) -> bool:
-    """A changed job may run again, and a cron job always does."""
+    """Return True if the job will not run again. A changed job may, and a cron job always does."""
     return (
         not job.spec.by_clock
         and job.status.phase in ("completed", "dropped")

@@ -1,4 +1,4 @@
-"""The data that a pass over a bundle reads: its jobs, its templates, and the failure domains of its copies."""
+"""The state that a bundle reconcile reads: jobs, templates, and the replicas' failure domains."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ class Domain(NamedTuple):
 
 @dataclass(frozen=True)
 class Neighbours:
-    """The jobs to which the jobs of a bundle refer, and the addresses of their nodes."""
+    """The jobs that a bundle's jobs refer to, and their nodes' addresses."""
 
     jobs: Mapping[str, Sequence[Job]] = field(default_factory=dict)
-    """By bundle."""
+    """Keyed by bundle name."""
     addresses: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -46,34 +46,34 @@ class BundleView:
     domains: Mapping[str, Domain] = field(default_factory=dict)
     neighbours: Neighbours = Neighbours()
     used_templates: Sequence[Template] = ()
-    """The resources behind `templates`."""
+    """The resources that `templates` was read from."""
     change: Change = field(default_factory=Change)
 
 
 def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     jobs = tuple(summarized(job) for job in reader.owned(Job, bundle.uid))
-    named = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
-    used = [template for template in named if template is not None and not template.deleting]
+    candidates = (reader.by_name(Template, name, bundle.project) for name in template_names(bundle.spec))
+    used = [template for template in candidates if template is not None and not template.deleting]
     templates = {template.name: template.spec for template in used}
     names = sorted({job.status.node for job in jobs if job.status.node}) if bundle.spec.resilience_policy else []
     domains = {name: domain for name in names if (domain := _domain(name, reader)) is not None}
-    neighbours = _read_neighbours(bundle, jobs, templates, reader)
+    neighbours = _read_peers(bundle, jobs, templates, reader)
     return BundleView(jobs, templates, domains, neighbours, used, observe_change(bundle, used, reader))
 
 
-def _read_neighbours(
+def _read_peers(
     bundle: Bundle, own: Sequence[Job], templates: Mapping[str, TemplateSpec], reader: FleetReader
 ) -> Neighbours:
-    given = (*bundle.spec.jobs, *templates.values())
-    used = set(job_references(text for one in given for _, text in one.texts_with_references()))
+    specs = (*bundle.spec.jobs, *templates.values())
+    used = set(job_references(text for spec in specs for _, text in spec.texts_with_references()))
     if not used:
         return Neighbours()
     jobs = {bundle.name: own}
-    for name in sorted({one.bundle for one in used} - {"", bundle.name}):
+    for name in sorted({reference.bundle for reference in used} - {"", bundle.name}):
         jobs[name] = reader.bundle_jobs(name, bundle.project)
-    nodes = {job.status.node for listed in jobs.values() for job in listed if job.status.node}
-    found_nodes = (reader.by_name(Node, name) for name in sorted(nodes))
-    return Neighbours(jobs, {one.name: one.status.address or "" for one in found_nodes if one is not None})
+    nodes = {job.status.node for bundle_jobs in jobs.values() for job in bundle_jobs if job.status.node}
+    node_resources = (reader.by_name(Node, name) for name in sorted(nodes))
+    return Neighbours(jobs, {node.name: node.status.address or "" for node in node_resources if node is not None})
 
 
 def _domain(name: str, reader: FleetReader) -> Domain | None:
@@ -88,23 +88,23 @@ def _domain(name: str, reader: FleetReader) -> Domain | None:
 
 
 def ready_of(job: Job) -> Condition | None:
-    """The job's Ready condition, or None if it is about an older spec.
+    """Return the job's Ready condition, or None if it describes an older spec.
 
-    After a change that does not restart the instance, the condition stays valid until the job's next pass.
+    After a change that does not restart the instance, the condition stays valid until the job's next reconcile.
     """
-    found = conditions.find(job.status.conditions, "Ready")
-    if found is None or job.status.observed_generation == job.generation:
-        return found
-    woken = (found.reason == "Dormant" and job.spec.active) or is_restarting(job)
-    return None if woken or job.status.run_fingerprint != run_fingerprint(job.spec) else found
+    ready = conditions.find(job.status.conditions, "Ready")
+    if ready is None or job.status.observed_generation == job.generation:
+        return ready
+    is_stale = (ready.reason == "Dormant" and job.spec.active) or is_restarting(job)
+    return None if is_stale or job.status.run_fingerprint != run_fingerprint(job.spec) else ready
 
 
 def is_restarting(job: Job) -> bool:
-    """Whether the job has new addresses of other jobs, and has not been reconciled since."""
-    seen = job.status.observed_generation == job.generation or job.status.phase not in ("starting", "running")
-    return not seen and bool(restarting_peers(job.spec, job.status.peers))
+    """Return True if the job has received new peer addresses and has not been reconciled since."""
+    is_observed = job.status.observed_generation == job.generation or job.status.phase not in ("starting", "running")
+    return not is_observed and bool(restarting_peers(job.spec, job.status.peers))
 
 
 def is_ready(job: Job) -> bool:
-    found = ready_of(job)
-    return found is not None and found.status == "True"
+    ready = ready_of(job)
+    return ready is not None and ready.status == "True"

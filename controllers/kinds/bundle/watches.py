@@ -1,4 +1,4 @@
-"""Which changes of jobs and templates enqueue a bundle."""
+"""Watches that enqueue a bundle when its jobs or templates change."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.store.db.transaction import Tx
 
 
 def affects_bundle(bundle: Bundle, before: Job, after: Job) -> bool:
-    """Skips one reconcile per job in the common case: a first start that the bundle's status already anticipates."""
+    """Ignore a first start that the bundle's status already anticipates, which saves one reconcile per job."""
     return summary_changed(bundle, before, after) and not (_is_first_start(before, after) and _awaits_starts(bundle))
 
 
@@ -29,7 +29,7 @@ def _is_first_start(before: Job, after: Job) -> bool:
 
 
 def _awaits_starts(bundle: Bundle) -> bool:
-    """With a resilience policy, a `count` or references to addresses, the status depends on the jobs' nodes too."""
+    """Return False if the status depends on the jobs' nodes: with a resilience policy, a `count` or references."""
     return (
         bundle.spec.resilience_policy is None
         and not (bundle.status.members or bundle.status.uses)
@@ -39,7 +39,7 @@ def _awaits_starts(bundle: Bundle) -> bool:
 
 
 def endpoint_changed(before: Job, after: Job) -> bool:
-    """Whether the job has another address, or may have entered or left a ready list."""
+    """Return True if the job's address changed, or it may have entered or left a ready list."""
     return _endpoint(before) != _endpoint(after)
 
 

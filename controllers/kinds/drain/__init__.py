@@ -1,1 +1,1 @@
-"""The controller of drains: they move the jobs of a node elsewhere, then let its machine be terminated."""
+"""The drain controller, which moves a node's jobs elsewhere so that its machine can be terminated."""

@@ -1,4 +1,4 @@
-"""Drain: moves the jobs of a node elsewhere, names those that cannot move, and ends at the latest at its timeout."""
+"""Reconciles a drain: moves jobs off the node and reports those that are stuck, until it finishes or times out."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJ
 from rmctl.resources.names import Ref
 
 CHECK_SECONDS = 2.0
-"""How often a drain looks for places, and for jobs that have left without a migration."""
+"""Polling interval for target nodes, and for jobs that left without a migration."""
 TERMINATING_SECONDS = 600.0
-"""How long the phase `terminating` may take."""
+"""Timeout for the `terminating` phase."""
 
 
 class DrainController:
-    """Creates a migration for every job of the node; the passes of these jobs carry them out.
+    """Creates a migration for each job on the node. The job controller carries the migrations out.
 
-    It terminates nothing itself: the pass of the node does, once this drain is in the phase `terminating`.
+    The node controller terminates the machine, once the drain reaches the `terminating` phase.
     """
 
     kind = "drain"
@@ -45,25 +45,25 @@ class DrainController:
         if resource.spec.cancel is not None:
             return _cancelled(resource, view)
         status = _with_limits(resource, now)
-        watch = _Watch(resource, view, status, now)
-        entries, migrations = _entries(watch)
-        seen = _seen(watch, entries)
-        phase = next_phase(status.phase, seen)
+        context = _DrainContext(resource, view, status, now)
+        entries, migrations = _entries(context)
+        state = _observe_state(context, entries)
+        phase = next_phase(status.phase, state)
         status = report.with_phase(status.model_copy(update={"jobs": entries}), phase, view, now)
         status = report.with_conditions(resource, status, view)
-        moves_on = any(one.status == "migrating" for one in entries)
-        over = phase in DRAIN_ENDS and not (phase == "partial" and moves_on)
+        is_migrating = any(entry.status == "migrating" for entry in entries)
+        is_finished = phase in DRAIN_ENDS and not (phase == "partial" and is_migrating)
         return Decision(
             status,
             children=() if phase in DRAIN_ENDS else migrations,
             events=report.events(resource, status),
-            wake=_wake(resource, view, status),
-            requeue_after=None if over else CHECK_SECONDS,
+            wake=_refs_to_enqueue(resource, view, status),
+            requeue_after=None if is_finished else CHECK_SECONDS,
         )
 
 
 @dataclass(frozen=True)
-class _Watch:
+class _DrainContext:
     drain: Drain
     view: DrainView
     status: DrainStatus
@@ -92,7 +92,7 @@ def _cancelled(drain: Drain, view: DrainView) -> Decision:
 
 
 def _with_limits(drain: Drain, now: float) -> DrainStatus:
-    """The status to go on from: a drain keeps its start, and its end is never moved back."""
+    """Apply the start time and deadline. A drain keeps its start time, and its deadline is never extended."""
     spec, status = drain.spec, drain.status
     if status.over and drain.generation > status.observed_generation:
         status = DrainStatus(started=now, conditions=status.conditions)
@@ -114,138 +114,144 @@ def _with_limits(drain: Drain, now: float) -> DrainStatus:
     )
 
 
-def _entries(watch: _Watch) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
-    """The state of each job, and the migrations to create."""
-    node = watch.drain.spec.node
-    known = {(one.project, one.job_id): one for one in watch.status.jobs}
-    obstacles = find_obstacles(watch.view.jobs, watch.terms)
-    movable = (seen for seen in watch.view.jobs if seen.needs_place(node) and seen.ref not in obstacles)
+def _entries(context: _DrainContext) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
+    """Return each job's status entry, and the migrations to create."""
+    node = context.drain.spec.node
+    previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
+    obstacles = find_obstacles(context.view.jobs, context.terms)
+    movable = (seen for seen in context.view.jobs if seen.needs_place(node) and seen.ref not in obstacles)
     waiting = sorted(movable, key=lambda seen: seen.under_way is None)
-    places: Mapping[Ref, Place] = {}
-    if any(seen.under_way is None for seen in waiting) and watch.status.phase not in DRAIN_ENDS:
+    targets: Mapping[Ref, Place] = {}
+    if any(seen.under_way is None for seen in waiting) and context.status.phase not in DRAIN_ENDS:
         reasons = {
             seen.ref: Place(None, entry.reason, entry.would_fit)
             for seen in waiting
-            if (entry := known.get((seen.ref.project, jobs.name_of(seen))))
+            if (entry := previous.get((seen.ref.project, jobs.name_of(seen))))
         }
-        places = find_places([one.job for one in waiting if one.job], watch.view.plans, (node,), watch.now, reasons)
+        targets = find_places(
+            [candidate.job for candidate in waiting if candidate.job], context.view.plans, (node,), context.now, reasons
+        )
     entries: list[DrainedJob] = []
     migrations: list[Apply] = []
-    for seen in watch.view.jobs:
+    for seen in context.view.jobs:
         if not seen.here:
-            entries.append(jobs.left_job(seen, node, known.get((seen.ref.project, jobs.name_of(seen)))))
+            entries.append(jobs.left_job(seen, node, previous.get((seen.ref.project, jobs.name_of(seen)))))
             continue
-        found = _staying_job(watch, seen, places.get(seen.ref), obstacles.get(seen.ref))
-        if isinstance(found, Apply):
-            migrations.append(found)
-            found = jobs.entry(seen, "migrating", "waits for its turn", found.ref.name)
-        entries.append(found)
+        result = _remaining_job(context, seen, targets.get(seen.ref), obstacles.get(seen.ref))
+        if isinstance(result, Apply):
+            migrations.append(result)
+            result = jobs.entry(seen, "migrating", "is waiting for its turn", result.ref.name)
+        entries.append(result)
     return tuple(entries), tuple(migrations)
 
 
-def _staying_job(watch: _Watch, seen: JobSeen, place: Place | None, obstacle: Obstacle | None) -> DrainedJob | Apply:
-    """The entry of a job that is on the node, or the migration that it needs."""
-    node, job, move = watch.drain.spec.node, seen.job, seen.under_way
+def _remaining_job(
+    context: _DrainContext, seen: JobSeen, target: Place | None, obstacle: Obstacle | None
+) -> DrainedJob | Apply:
+    """Return the status entry for a job that is still on the node, or the migration that it needs."""
+    node, job, move = context.drain.spec.node, seen.job, seen.under_way
     if job is None or job.deleting:
-        return jobs.entry(seen, "stuck", f"is being deleted, and stops on {node}")
-    if watch.ends_jobs and not (move is not None and jobs.is_past_returning(move)):
+        return jobs.entry(seen, "stuck", f"is being deleted and is stopping on {node}")
+    if context.ends_jobs and not (move is not None and jobs.is_past_returning(move)):
         return jobs.evicted_job(seen)
     if move is not None and seen.arrives_at(node):
-        return jobs.entry(seen, "stuck", f"arrives from {move.status.source_node}, and then moves on", move.name)
+        return jobs.entry(seen, "stuck", f"is arriving from {move.status.source_node} and will move again", move.name)
     if obstacle is not None:
         return jobs.stuck_job(seen, obstacle.reason, obstacle.predicate)
     no_fit = (
         None
-        if place is None or place.node is not None
-        else jobs.stuck_job(seen, "NoFit", place.reason, place.would_fit)
+        if target is None or target.node is not None
+        else jobs.stuck_job(seen, "NoFit", target.reason, target.would_fit)
     )
     if move is not None:
         return no_fit or jobs.moving_job(seen, move)
     if job.status.node != node and not seen.restarts_itself:
-        return jobs.entry(seen, "migrating", f"its old instance on {node} still stops")
+        return jobs.entry(seen, "migrating", f"its old instance on {node} is still stopping")
     if not job.spec.active:
-        return jobs.entry(seen, "terminated", "was stopped with `rmctl stop`, and is not started elsewhere")
+        return jobs.entry(seen, "terminated", "was stopped with `rmctl stop` and will not be started elsewhere")
     if job.status.phase == "backoff":
-        return jobs.entry(seen, "migrating", "has ended, and starts elsewhere")
+        return jobs.entry(seen, "migrating", "has exited and will restart elsewhere")
     if seen.restarts_itself:
         return jobs.restarting_job(seen, job)
-    if watch.status.phase in DRAIN_ENDS:
-        return jobs.entry(seen, "stuck", "was still there when the time was up")
-    failure = jobs.failed_move(watch.drain, seen, watch.now)
-    return jobs.entry(seen, "stuck", failure) if failure else no_fit or jobs.migration_for(watch.drain, seen)
+    if context.status.phase in DRAIN_ENDS:
+        return jobs.entry(seen, "stuck", "was still on the node when the drain timed out")
+    failure = jobs.failed_move(context.drain, seen, context.now)
+    return jobs.entry(seen, "stuck", failure) if failure else no_fit or jobs.migration_for(context.drain, seen)
 
 
 class Seen(NamedTuple):
-    """The state of a node that is drained."""
+    """The inputs to a drain's phase transitions."""
 
     occupied: bool = True
-    """Jobs are left on it, or anything at all if its machine is to be terminated."""
+    """The node still has jobs, or any allocation at all if its machine is to be terminated."""
     moving: bool = False
-    """A job is on its way, or ends."""
+    """A job is moving or stopping."""
     late: bool = False
-    """The time of the drain is up."""
+    """The drain has timed out."""
     forced: bool = False
     kept: bool = False
-    """The machine is not terminated in the end."""
+    """The machine is left running after the drain."""
     ordered: bool = False
-    """The termination of the machine was ordered."""
+    """Termination of the machine has been requested."""
     refused: bool = False
-    """The provider has refused the termination for good."""
+    """The provider has permanently rejected the termination."""
     overdue: bool = False
-    """The phase `terminating` takes too long."""
+    """The `terminating` phase has timed out."""
 
 
-def next_phase(phase: DrainPhase, seen: Seen) -> DrainPhase:
-    """The phase that follows now; the same one if there is nothing to do but to wait.
+def next_phase(phase: DrainPhase, state: Seen) -> DrainPhase:
+    """Return the next phase, or the current phase if the drain can only wait.
 
-    Every phase has an end, whatever the moves of the drain's jobs do.
+    Every phase ends eventually, regardless of how the migrations go.
     """
     if phase in DRAIN_ENDS:
         return phase
     if phase == "terminating":
-        return _while_terminating(seen)
-    if not seen.occupied:
-        return "done" if seen.kept else "terminating"
-    if seen.late:
-        return "terminating" if seen.forced else "partial"
-    return "migrating" if seen.moving else "waiting"
+        return _while_terminating(state)
+    if not state.occupied:
+        return "done" if state.kept else "terminating"
+    if state.late:
+        return "terminating" if state.forced else "partial"
+    return "migrating" if state.moving else "waiting"
 
 
-def _while_terminating(seen: Seen) -> DrainPhase:
-    if seen.refused:
+def _while_terminating(state: Seen) -> DrainPhase:
+    if state.refused:
         return "failed"
-    if seen.ordered or (seen.kept and not seen.occupied):
+    if state.ordered or (state.kept and not state.occupied):
         return "done"
-    if seen.overdue:
+    if state.overdue:
         return "failed"
-    if seen.occupied and not (seen.late and seen.forced):
+    if state.occupied and not (state.late and state.forced):
         return "migrating"
     return "terminating"
 
 
-def _seen(watch: _Watch, entries: tuple[DrainedJob, ...]) -> Seen:
-    view, status = watch.view, watch.status
+def _observe_state(context: _DrainContext, entries: tuple[DrainedJob, ...]) -> Seen:
+    view, status = context.view, context.status
     node = view.node
-    kept = keeps_machine(watch.drain, node)
+    keep_machine = keeps_machine(context.drain, node)
     occupied = any(seen.here for seen in view.jobs)
     since = status.terminating_since
-    leaving = [one for one, seen in zip(entries, view.jobs, strict=True) if seen.here and one.status != "stuck"]
+    leaving = [entry for entry, seen in zip(entries, view.jobs, strict=True) if seen.here and entry.status != "stuck"]
     return Seen(
-        occupied=occupied or (not kept and bool(view.reservations)),
+        occupied=occupied or (not keep_machine and bool(view.reservations)),
         moving=bool(leaving),
-        late=watch.late,
+        late=context.late,
         forced=status.force,
-        kept=kept,
+        kept=keep_machine,
         ordered=node is not None and node.status.terminate is not None,
         refused=bool(view.refusal),
-        overdue=since is not None and watch.now >= since + TERMINATING_SECONDS,
+        overdue=since is not None and context.now >= since + TERMINATING_SECONDS,
     )
 
 
-def _wake(drain: Drain, view: DrainView, status: DrainStatus) -> tuple[Ref, ...]:
-    """The node, which terminates the machine, the jobs that end without a migration, and the node's reservations."""
-    ending = {(one.project, one.job_id) for one in status.jobs if one.status == "terminated" or not one.migration_id}
-    found = [seen.ref for seen in view.jobs if seen.here and (seen.ref.project, jobs.name_of(seen)) in ending]
+def _refs_to_enqueue(drain: Drain, view: DrainView, status: DrainStatus) -> tuple[Ref, ...]:
+    """Return what to enqueue: the node, its reservations, and the jobs that leave without a migration."""
+    ending = {
+        (entry.project, entry.job_id) for entry in status.jobs if entry.status == "terminated" or not entry.migration_id
+    }
+    job_refs = [seen.ref for seen in view.jobs if seen.here and (seen.ref.project, jobs.name_of(seen)) in ending]
     changed = status.phase != drain.status.phase or drain.status.started is None
     node = (Ref("node", drain.spec.node),) if changed or status.phase == "terminating" else ()
-    return (*node, *found, *(reservation.ref for reservation in view.reservations if changed))
+    return (*node, *job_refs, *(reservation.ref for reservation in view.reservations if changed))

@@ -1,4 +1,4 @@
-"""The state of each job of a drained node, and the migrations that are needed."""
+"""Builds the status entry and the migration for each job on a draining node."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, 
 from rmctl.resources.names import Ref, people
 
 RETRY_SECONDS = 30.0
-"""How long after a failed move a drain tries again."""
+"""Delay before a drain retries a failed move."""
 LEFT: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
 
 
 @dataclass(frozen=True)
 class JobSeen:
-    """A job that is or was on the node. `migrations` are its own, oldest first."""
+    """A job that is or was on the node. `migrations` lists its migrations, oldest first."""
 
     ref: Ref
     job: Job | None = None
     here: bool = True
-    """It holds capacity on the node."""
+    """The job holds capacity on the node."""
     migrations: Sequence[Migration] = ()
     siblings: Sequence[Job] = ()
-    """The other jobs of its bundle."""
+    """The other jobs in its bundle."""
     budget: Budget = field(default_factory=Budget)
     missing_secret: SecretKey | None = None
-    """A key that its next start needs, and that does not exist."""
+    """A secret key that the job needs in order to start, but that does not exist."""
 
     @property
     def restarts_itself(self) -> bool:
-        """Whether it has a new spec. It then restarts on another node, and would abort a migration."""
+        """True if the job has a new spec. It will restart on another node, which would abort a migration."""
         job = self.job
         return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
 
@@ -49,44 +49,44 @@ class JobSeen:
 
     @property
     def under_way(self) -> Migration | None:
-        """The migration that moves it, whoever asked for it."""
-        return next((one for one in self.migrations if not one.status.over), None)
+        """The job's active migration, regardless of who requested it."""
+        return next((migration for migration in self.migrations if not migration.status.over), None)
 
     def arrives_at(self, node: str) -> bool:
         move = self.under_way
         return move is not None and move.status.target_node == node
 
     def needs_place(self, node: str) -> bool:
-        """Whether it has to move, and has no place yet."""
+        """Return True if the job must move and has no target node yet."""
         job, move = self.job, self.under_way
         if job is None or not self.here or job.deleting or not job.spec.active or job.status.node != node:
             return False
         return job.status.phase != "backoff" and (move is None or move.status.target_node is None)
 
 
-def left_job(seen: JobSeen, node: str, known: DrainedJob | None) -> DrainedJob:
-    """The entry of a job that holds nothing on the node any more. What became of it is recorded once."""
-    if known is not None and known.status in LEFT:
-        return known
+def left_job(seen: JobSeen, node: str, previous: DrainedJob | None) -> DrainedJob:
+    """Return the entry for a job that has left the node. Once recorded, the outcome does not change."""
+    if previous is not None and previous.status in LEFT:
+        return previous
     last = seen.migrations[-1] if seen.migrations else None
     if last is not None and last.status.outcome in (None, "done") and last.status.source_node == node:
-        return entry(seen, "migrated", f"runs on {last.status.target_node}", last.name)
-    return entry(seen, "moved", _how_it_left(seen.job))
+        return entry(seen, "migrated", f"is running on {last.status.target_node}", last.name)
+    return entry(seen, "moved", _describe_departure(seen.job))
 
 
-def _how_it_left(job: Job | None) -> str:
+def _describe_departure(job: Job | None) -> str:
     if job is None:
         return "was deleted"
     if job.status.node is not None:
-        return f"is on {job.status.node}, without a migration"
+        return f"moved to {job.status.node} without a migration"
     ready = conditions.find(job.status.conditions, "Ready")
     return "has left the node" if ready is None or not ready.message else ready.message
 
 
 def moving_job(seen: JobSeen, move: Migration) -> DrainedJob:
-    """The entry of a job that a migration moves; it is stuck while there is no place."""
+    """Return the entry for a migrating job, which counts as stuck while no target node fits."""
     ready = conditions.find(move.status.conditions, "Ready")
-    reason = "waits for its turn" if ready is None else ready.message
+    reason = "is waiting for its turn" if ready is None else ready.message
     stuck = move.status.phase == "placing" and bool(move.status.reason)
     return entry(seen, "stuck" if stuck else "migrating", reason, move.name)
 
@@ -96,7 +96,7 @@ def is_past_returning(move: Migration) -> bool:
 
 
 def name_of(seen: JobSeen) -> str:
-    """BUNDLE/ROLE/JOB"""
+    """Return the job's display name, BUNDLE/ROLE/JOB."""
     return people(seen.ref.name)
 
 
@@ -118,40 +118,44 @@ def stuck_job(seen: JobSeen, obstacle: ObstacleReason, reason: str, would_fit: s
 
 def evicted_job(seen: JobSeen) -> DrainedJob:
     dropped = seen.is_dropped_by_eviction
-    then = "is not restarted, since onRuntimeFailure is drop" if dropped else "starts elsewhere, uncounted"
-    return entry(seen, "terminated", f"was still there when the time was up; it {then}")
+    outcome = (
+        "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
+    )
+    return entry(seen, "terminated", f"was evicted when the drain timed out; it {outcome}")
 
 
 def restarting_job(seen: JobSeen, job: Job) -> DrainedJob:
-    """The entry of a job that leaves through its own update."""
+    """Return the entry for a job that leaves the node by restarting with a new spec."""
     deferred = "" if job.status.deferred is None else f": {job.status.deferred.message}"
     return entry(seen, "migrating", f"is restarting elsewhere with its new spec{deferred}")
 
 
 def failed_move(drain: Drain, seen: JobSeen, now: float) -> str:
-    """Why the job is not moved again yet: its last move for this drain failed. Empty if it may be tried."""
-    own = [one for one in seen.migrations if one.labels.get(DRAIN_LABEL) == drain.uid]
+    """Explain why the job's last move for this drain failed, or return an empty string if it may be retried."""
+    own = [migration for migration in seen.migrations if migration.labels.get(DRAIN_LABEL) == drain.uid]
     if not own or own[-1].status.outcome != "aborted":
         return ""
     last = own[-1]
     if last.spec.abort is not None:
-        return f"its move was aborted: {last.spec.abort.reason}. `rmctl migrate {last.spec.job}` moves it"
+        return f"its move was aborted: {last.spec.abort.reason}. Run `rmctl migrate {last.spec.job}` to move it"
     ended = last.status.phases[-1].started_at if last.status.phases else last.created_at
     return f"its move failed: {last.status.reason}" if now < ended + RETRY_SECONDS else ""
 
 
 def migration_for(drain: Drain, seen: JobSeen) -> Apply:
-    """A migration whose name follows from the drain, the job and the number of the try: a repeated pass adds none."""
+    """Build a migration. Its name is derived from the drain, job and attempt number, so creating it is idempotent."""
     assert seen.job is not None
     job, spec = seen.job, drain.spec
     name = people(job.name)
-    names = {one.name for one in seen.migrations}
-    tries = (hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2))
+    names = {migration.name for migration in seen.migrations}
+    candidates = (
+        hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2)
+    )
     strategy = spec.strategies.get(name, spec.strategy)
     forced = {"force": True} if spec.force or drain.status.force else {}
     reason = str(drain.ref)  # the job's project can read this, and the drain's own reason may concern other projects
     return Apply(
-        Ref("migration", next(one for one in tries if one not in names), job.project),
+        Ref("migration", next(candidate for candidate in candidates if candidate not in names), job.project),
         {"job": name, **({} if strategy is None else {"strategy": strategy}), **forced, "reason": reason},
         labels={JOB_UID_LABEL: job.uid, DRAIN_LABEL: drain.uid},
         finalizers=(MIGRATION_FINALIZER,),

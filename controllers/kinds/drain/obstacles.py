@@ -1,4 +1,4 @@
-"""Why jobs cannot leave a drained node now, wherever there is capacity, for both a drain and its dry run."""
+"""Finds what blocks jobs from leaving a node, other than capacity. Shared by drains and their dry runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from rmctl.resources.kinds.pool import Pool, Window
 from rmctl.resources.names import Ref, people
 
 IN_PROGRESS: frozenset[DeferralReason] = frozenset({"Busy", "Pulling", "Reloading", "Replacing", "Moving"})
-"""Deferrals that end without anyone's help."""
+"""Deferrals that resolve without operator action."""
 
 
 class Obstacle(NamedTuple):
@@ -39,7 +39,7 @@ class Obstacle(NamedTuple):
 
 @dataclass(frozen=True)
 class Terms:
-    """A drain of one node, at one instant."""
+    """The parameters of one node's drain, at a point in time."""
 
     spec: DrainSpec
     urgency: Urgency
@@ -64,20 +64,20 @@ class Terms:
 
 
 def find_obstacles(jobs: Sequence[JobSeen], terms: Terms) -> dict[Ref, Obstacle]:
-    """Co-located jobs move together, so the obstacle of one holds back the others."""
+    """Return each blocked job's obstacle. Co-located jobs move together, so one job's obstacle blocks the others."""
     waiting = [(seen, seen.job) for seen in jobs if seen.job is not None and _has_yet_to_leave(seen, seen.job, terms)]
     own = {seen.ref: obstacle for seen, job in waiting if (obstacle := _obstacle(seen, job, terms)) is not None}
     shared = {
-        seen.ref: Obstacle("CoLocated", f"must share a node with {people(mate.name)}, which cannot move now")
+        seen.ref: Obstacle("CoLocated", f"must share a node with {people(sibling.name)}, which cannot move now")
         for seen, job in waiting
-        for mate in disruption.co_located(job, seen.siblings)
-        if mate.ref in own and job.spec.active
+        for sibling in disruption.co_located(job, seen.siblings)
+        if sibling.ref in own and job.spec.active
     }
     return shared | own
 
 
 def ask(seen: JobSeen, job: Job, terms: Terms) -> Go | Wait:
-    """The answer that the job will get when its move, or its stop, is about to disturb it."""
+    """Return the disruption check's result for moving or stopping the job."""
     if not job.spec.active:
         return disruption.may_disturb(job, seen.siblings, Request("move", Urgency.IMMEDIATE), seen.budget)
     move = seen.under_way
@@ -93,34 +93,35 @@ def _has_yet_to_leave(seen: JobSeen, job: Job, terms: Terms) -> bool:
 
 
 def _obstacle(seen: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
-    answer = ask(seen, job, terms)
-    if isinstance(answer, Wait) and answer.job.uid == job.uid and answer.reason == "RunningToCompletion":
-        return _silent(terms) or _running_to_completion(terms)
+    verdict = ask(seen, job, terms)
+    if isinstance(verdict, Wait) and verdict.job.uid == job.uid and verdict.reason == "RunningToCompletion":
+        return _unresponsive_node(terms) or _running_to_completion(terms)
     if not job.spec.active:
-        return _waiting(answer)
-    lasting = _silent(terms) or _pinned(job, terms.spec.node) or _missing_secret(seen)
-    if lasting is not None:
-        return lasting
+        return _disruption_obstacle(verdict)
+    persistent = _unresponsive_node(terms) or _pinned(job, terms.spec.node) or _missing_secret(seen)
+    if persistent is not None:
+        return persistent
     if seen.restarts_itself:
         return _blocked_update(job)
-    return _waiting(answer) or (_window(terms) if seen.under_way is None else None)
+    return _disruption_obstacle(verdict) or (_window(terms) if seen.under_way is None else None)
 
 
-def _waiting(answer: Go | Wait) -> Obstacle | None:
+def _disruption_obstacle(verdict: Go | Wait) -> Obstacle | None:
     """`Busy` is not an obstacle: the move is prepared while another job holds the permit."""
-    if isinstance(answer, Go) or answer.reason == "Busy":
+    if isinstance(verdict, Go) or verdict.reason == "Busy":
         return None
-    return Obstacle(answer.reason, disruption.explain(answer, "move"), is_clause=True)
+    return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 
 
-def _silent(terms: Terms) -> Obstacle | None:
+def _unresponsive_node(terms: Terms) -> Obstacle | None:
     node = terms.node
     if node is None or node.status.phase not in ("silent", "lost"):
         return None
-    waits = (
-        "is silent: waits until it counts as lost" if node.status.phase == "silent" else "is lost: waits for its return"
-    )
-    return Obstacle("NodeSilent", f"{node.name} {waits}, or for {give_up_node(node.name)}")
+    if node.status.phase == "silent":
+        state = "is not responding: waiting until it is declared lost"
+    else:
+        state = "is lost: waiting for it to return"
+    return Obstacle("NodeSilent", f"{node.name} {state}, or for {give_up_node(node.name)}")
 
 
 def _running_to_completion(terms: Terms) -> Obstacle:
@@ -132,37 +133,37 @@ def _running_to_completion(terms: Terms) -> Obstacle:
 
 def _pinned(job: Job, node: str) -> Obstacle | None:
     if job.spec.node == node:
-        return Obstacle("Pinned", f"is bound to {node} by its field `node`")
+        return Obstacle("Pinned", f"is pinned to {node} by its `node` field")
     container = job.spec.container
     if job.status.data_node != node or container is None or not container.keeps_data:
         return None
     volumes = list(dict.fromkeys(container.named_volumes))
-    named = f"volume {volumes[0]}" if len(volumes) == 1 else f"volumes {', '.join(volumes)}"
-    way_out = f"`rmctl stop {people(job.name)} --now` stops it and keeps the data"
-    return Obstacle("Pinned", f"is bound to {node} by its {named}; {way_out}")
+    volume_list = f"volume {volumes[0]}" if len(volumes) == 1 else f"volumes {', '.join(volumes)}"
+    remedy = f"run `rmctl stop {people(job.name)} --now` to stop it and keep the data"
+    return Obstacle("Pinned", f"is pinned to {node} by its {volume_list}; {remedy}")
 
 
 def _missing_secret(seen: JobSeen) -> Obstacle | None:
     if seen.missing_secret is None:
         return None
     secret, key = seen.missing_secret.secret, seen.missing_secret.key
-    way_out = f"set it with `rmctl secret set {secret} {key}`"
-    return Obstacle("NoSecret", f"cannot start again: secret {secret} has no key {key}; {way_out}")
+    remedy = f"set it with `rmctl secret set {secret} {key}`"
+    return Obstacle("NoSecret", f"cannot restart: secret {secret} has no key {key}; {remedy}")
 
 
 def _blocked_update(job: Job) -> Obstacle | None:
     deferred = job.status.deferred
     if deferred is None or deferred.reason in IN_PROGRESS:
         return None
-    return Obstacle("UpdateBlocked", f"leaves when it restarts with its new spec, which is waiting: {deferred.message}")
+    return Obstacle("UpdateBlocked", f"will leave when its update is applied, which is deferred: {deferred.message}")
 
 
 def _window(terms: Terms) -> Obstacle | None:
     opening = terms.opening
     if opening is None or terms.pool is None:
         return None
-    waits = f"waits until {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
-    return Obstacle("OutsideWindow", f"{waits}; --force does not wait")
+    waiting = f"is waiting until {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
+    return Obstacle("OutsideWindow", f"{waiting}; use --force to move it now")
 
 
 def _next_opening(windows: Sequence[Window], now: float) -> float | None:
@@ -173,5 +174,5 @@ def _next_opening(windows: Sequence[Window], now: float) -> float | None:
 
 
 def _is_open(window: Window, now: float) -> bool:
-    """Whether the window has opened within its duration."""
+    """Return True if the window last opened less than its duration ago."""
     return next_time(window.cron, window.time_zone, now - window.duration_seconds) <= now

@@ -1,4 +1,4 @@
-"""Plans where the jobs of drained nodes could go, one after the other, so that none counts on the place of another."""
+"""Finds target nodes for the jobs on draining nodes, planning sequentially so that capacity is not counted twice."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from rmctl.placement.explain.trace import sentence
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 
-BEING_DRAINED = "its jobs move away"
+BEING_DRAINED = "it is draining"
 MOST_HELPED = 3
-"""For so many jobs a pass finds out what would help: in a large pool that takes long."""
+"""Maximum number of jobs per reconcile to compute a suggested fix for, which is slow in a large pool."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """The node that a job could move to now, or a new machine; without one, `reason` says why there is none."""
+    """The node or new instance that a job could move to now. If there is none, `reason` explains why."""
 
     node: str | None
     reason: str = ""
     would_fit: str | None = None
-    """A change that would help. `reason` includes it."""
+    """A change that would make the job fit. Also included in `reason`."""
 
 
 @dataclass(frozen=True)
 class Plans:
-    """The data for the plans. `mates` has the other jobs of each bundle, by (project, bundle)."""
+    """The inputs to placement. Each bundle's jobs are keyed by (project, bundle)."""
 
     fleet: FleetView = field(default_factory=FleetView)
     provisioners: Mapping[str, Provisioner] = field(default_factory=dict)
-    """By pool."""
+    """Keyed by pool name."""
     mates: Mapping[tuple[str, str], Sequence[Mate]] = field(default_factory=dict)
 
 
@@ -51,9 +51,9 @@ def find_places(
     now: float,
     known: Mapping[Ref, Place] = MappingProxyType({}),
 ) -> dict[Ref, Place]:
-    """The places of the jobs outside of `nodes`. The jobs are planned as if all of them had left these nodes.
+    """Find a target outside `nodes` for each job, assuming that all of the jobs have already left those nodes.
 
-    `known` are the results of earlier plans. While a reason holds, the change that would help is not searched again.
+    `known` holds earlier results. A suggested fix is not recomputed while the reason is unchanged.
     """
     owners = {placement_requests.owner_of(job.ref) for job in jobs}
     drained = [node for name in nodes if (node := plans.fleet.node(name)) is not None]
@@ -71,7 +71,7 @@ def find_places(
 
 @dataclass
 class _Search:
-    """Claims each place in `fleet` that it finds; `planned` are these claims."""
+    """Allocates each target in `fleet` as it is found, and records the allocations in `planned`."""
 
     plans: Plans
     fleet: FleetView
@@ -80,7 +80,7 @@ class _Search:
     now: float
     planned: list[str] = field(default_factory=list)
     launched: dict[str, str] = field(default_factory=dict)
-    """The nodes that were added for new instances, each with its description."""
+    """Placeholder nodes added for new instances, mapped to their descriptions."""
     helped: int = 0
 
     def find(self, job: Job, known: Place | None) -> Place:
@@ -98,30 +98,32 @@ class _Search:
             self.fleet.put_claim(claim_for(request, placed.node, allocation, placed.devices, placed.inside))
             return Place(self.launched.get(placed.node, placed.node))
         reason = sentence(result) + no_machines(request, self.fleet, limited.policy)
-        if known is not None and known == _no_place(reason, known.would_fit):
+        if known is not None and known == _no_target(reason, known.would_fit):
             return known
         if self.helped == MOST_HELPED:
             return Place(None, reason)
         self.helped += 1
-        return _no_place(reason, _help(request, self.fleet, limited.policy))
+        return _no_target(reason, _suggest_fix(request, self.fleet, limited.policy))
 
     def _request(self, job: Job) -> Request:
-        mates = [mate for mate in self.plans.mates.get((job.project, job.spec.bundle), ()) if mate.ref != job.ref]
+        siblings = [
+            sibling for sibling in self.plans.mates.get((job.project, job.spec.bundle), ()) if sibling.ref != job.ref
+        ]
         refused = {refusal.node: refused_start(refusal.reason) for refusal in image_refusals(job.status, self.now)}
         request = placement_requests.request_for(
-            job.ref, job.spec, mates, self.fleet, ever_ran=True, excluded={**refused, **self.excluded}, now=self.now
+            job.ref, job.spec, siblings, self.fleet, ever_ran=True, excluded={**refused, **self.excluded}, now=self.now
         )
         return replace(request, spare="any")
 
 
-def _no_place(reason: str, change: str | None) -> Place:
+def _no_target(reason: str, change: str | None) -> Place:
     return Place(None, reason if change is None else f"{reason}. Would fit if {change}", change)
 
 
-def _help(request: Request, fleet: FleetView, policy: PoolPolicy) -> str | None:
-    """A change that would give the job a place, if possible one that a command makes."""
-    found = would_fit(request, fleet, policy)
-    if not found:
+def _suggest_fix(request: Request, fleet: FleetView, policy: PoolPolicy) -> str | None:
+    """Suggest a change that would make the job fit, preferring changes that come with a command."""
+    suggestions = would_fit(request, fleet, policy)
+    if not suggestions:
         return None
-    helps = next((one for one in found if one.command), found[0])
-    return helps.text + (f": `{helps.command}`" if helps.command else "")
+    best = next((suggestion for suggestion in suggestions if suggestion.command), suggestions[0])
+    return best.text + (f": `{best.command}`" if best.command else "")

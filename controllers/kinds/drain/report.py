@@ -1,4 +1,4 @@
-"""The status, conditions and events of a drain: who has left, who stays and why, and what helps."""
+"""Builds a drain's status, conditions and events."""
 
 from __future__ import annotations
 
@@ -14,17 +14,25 @@ from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.event import Event
 
 MOST_NAMED = 3
-"""How many jobs a message names; the others are counted."""
+"""Maximum number of jobs named in a message; the rest are only counted."""
+_PHASE_MESSAGES: dict[DrainPhase, str] = {
+    "migrating": "drain is moving jobs",
+    "waiting": "drain is waiting",
+    "terminating": "drain is finishing",
+    "done": "drain completed",
+    "partial": "drain timed out",
+    "failed": "drain failed",
+}
 
 
 def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: float) -> DrainStatus:
-    left = sum(one.status in LEFT for one in status.jobs)
-    stuck = sum(one.status == "stuck" for one in status.jobs)
+    moved = sum(job.status in LEFT for job in status.jobs)
+    stuck = sum(job.status == "stuck" for job in status.jobs)
     since = status.terminating_since if status.phase == phase else now
     return status.model_copy(
         update={
             "phase": phase,
-            "counts": DrainCounts(total=len(status.jobs), moved=left, stuck=stuck),
+            "counts": DrainCounts(total=len(status.jobs), moved=moved, stuck=stuck),
             "reservations": tuple(map(staying, view.reservations)),
             "terminating_since": since if phase == "terminating" else None,
         }
@@ -34,20 +42,22 @@ def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: flo
 def staying(reservation: Reservation) -> StayingReservation:
     end = reservation.status.end
     until = "" if end is None else f" until {rfc3339(end)}"
-    reason = f"keeps its capacity{until}, unless it fits on another node; `rmctl delete {reservation.ref}` ends it"
+    reason = f"holds capacity{until} unless it fits on another node; run `rmctl delete {reservation.ref}` to release it"
     return StayingReservation(name=reservation.name, project=reservation.project, reason=reason)
 
 
 def with_conditions(drain: Drain, status: DrainStatus, view: DrainView) -> DrainStatus:
     ready = _ready(drain, status, view)
-    found = [ready]
+    drain_conditions = [ready]
     if status.phase in ("partial", "failed") and not status.cancelled:
         reason = "Partial" if status.phase == "partial" else "TerminateFailed"
-        left = f"; left: {_stuck(status)}" if status.phase == "partial" else ""
-        found.append(condition("Stalled", True, reason, f"{ready.message}{left}. {_way_out(drain, status)}"))
-    over = status.cancelled or status.phase in ("done", "partial", "failed")
+        remaining = f"; remaining: {_describe_remaining(status)}" if status.phase == "partial" else ""
+        drain_conditions.append(
+            condition("Stalled", True, reason, f"{ready.message}{remaining}. {_remedy(drain, status)}")
+        )
+    is_finished = status.cancelled or status.phase in ("done", "partial", "failed")
     return status.model_copy(
-        update={"conditions": tuple(found), "reason": ready.message if over else drain.spec.reason}
+        update={"conditions": tuple(drain_conditions), "reason": ready.message if is_finished else drain.spec.reason}
     )
 
 
@@ -56,51 +66,52 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView) -> Condition:
     if status.cancelled:
         why = f": {drain.spec.cancel.reason}" if drain.spec.cancel and drain.spec.cancel.reason else ""
         return condition("Ready", True, "Cancelled", f"was cancelled{why}")
-    counts, kept = status.counts, keeps_machine(drain, view.node)
-    progress = f"{counts.moved} of {counted(counts.total, 'job')} gone from {node}"
+    counts, keep_machine = status.counts, keeps_machine(drain, view.node)
+    progress = f"{counts.moved} of {counted(counts.total, 'job')} moved off {node}"
     until = "" if status.ends_at is None else f" until {rfc3339(float(int(status.ends_at)))}"
     match status.phase:
         case "done":
-            return condition("Ready", True, "Done", _done(drain, view))
+            return condition("Ready", True, "Done", _describe_done(drain, view))
         case "migrating":
-            return condition("Ready", False, "Migrating", f"moves jobs away{until}: {progress}")
+            return condition("Ready", False, "Migrating", f"is moving jobs{until}: {progress}")
         case "waiting":
-            return condition("Ready", False, "Waiting", f"waits{until}, for {_stuck(status)}")
-        case "terminating" if any(one.status == "terminated" for one in status.jobs) and counts.total:
-            ends = "the jobs that are left on" if kept else "the jobs that are left, and the machine of"
-            return condition("Ready", False, "Terminating", f"time is up: ends {ends} {node}")
-        case "terminating" if kept:
+            return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status)}")
+        case "terminating" if any(job.status == "terminated" for job in status.jobs) and counts.total:
+            action = "the remaining jobs on" if keep_machine else "the remaining jobs and terminating"
+            return condition("Ready", False, "Terminating", f"timed out: stopping {action} {node}")
+        case "terminating" if keep_machine:
             return condition("Ready", False, "Terminating", f"{node} is empty")
         case "terminating":
-            return condition("Ready", False, "Terminating", f"{node} is empty, and its machine is to be terminated")
+            return condition("Ready", False, "Terminating", f"{node} is empty; terminating its machine")
         case "failed":
             why = f": {view.refusal}" if view.refusal else " in time"
             return condition("Ready", False, "TerminateFailed", f"{node} was not terminated{why}")
         case _:
-            return condition("Ready", False, "Partial", f"time was up with {progress}")
+            return condition("Ready", False, "Partial", f"timed out with {progress}")
 
 
-def _done(drain: Drain, view: DrainView) -> str:
+def _describe_done(drain: Drain, view: DrainView) -> str:
     node = view.node
     if node is None:
         return f"{drain.spec.node} was deleted"
     if node.status.terminate is not None:
-        return f"{node.name} was empty, and its machine is terminated"
+        return f"{node.name} was drained and its machine terminated"
     if not view.closed:
-        return f"{node.name} was emptied, and takes jobs again"
-    left = "has only node services, and takes no jobs" if view.served else "has no jobs, and takes none"
+        return f"{node.name} was drained and is schedulable again"
+    state = "is running only node services" if view.served else "has no jobs"
     reserved = named([str(reservation.ref) for reservation in view.reservations])
-    return f"{node.name} {left} until `rmctl uncordon {node.name}`" + (reserved and f"; still reserved by {reserved}")
+    message = f"{node.name} {state} and stays cordoned until you run `rmctl uncordon {node.name}`"
+    return message + (reserved and f"; still reserved by {reserved}")
 
 
-def _stuck(status: DrainStatus) -> str:
-    """The jobs and reservations that stay, by reason."""
+def _describe_remaining(status: DrainStatus) -> str:
+    """List the remaining jobs and reservations, grouped by reason."""
     reasons: dict[str, list[str]] = {}
-    for one in status.jobs:
-        if one.status not in LEFT:
-            reasons.setdefault(one.reason, []).append(one.job_id)
-    for kept in status.reservations:
-        reasons.setdefault(kept.reason, []).append(f"reservation/{kept.name}")
+    for job in status.jobs:
+        if job.status not in LEFT:
+            reasons.setdefault(job.reason, []).append(job.job_id)
+    for reservation in status.reservations:
+        reasons.setdefault(reservation.reason, []).append(f"reservation/{reservation.name}")
     return "; ".join(f"{named(names)} ({reason})" for reason, names in reasons.items())
 
 
@@ -109,26 +120,27 @@ def named(names: Sequence[str]) -> str:
     return ", ".join(names[:MOST_NAMED]) + more
 
 
-def _way_out(drain: Drain, status: DrainStatus) -> str:
+def _remedy(drain: Drain, status: DrainStatus) -> str:
     node = drain.spec.node
-    again = f"`rmctl drain {node}` tries again"
+    retry = f"Run `rmctl drain {node}` to retry"
     if status.phase == "failed":
-        return f"{again}, `rmctl why node/{node}` shows what would help"
+        return f"{retry}, or `rmctl why node/{node}` for details"
     if not status.force_helps:
-        return f"{again}, `rmctl uncordon {node}` opens the node"
-    return f"{again}, with `--force --reason TEXT` it ends the jobs that stay; `rmctl uncordon {node}` opens the node"
+        return f"{retry}, or `rmctl uncordon {node}` to make the node schedulable"
+    force = "add `--force --reason TEXT` to evict the remaining jobs"
+    return f"{retry} ({force}), or `rmctl uncordon {node}` to make the node schedulable"
 
 
 def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:
-    """One event if the phase or the state of a job has changed."""
-    before = {(one.project, one.job_id): one.status for one in drain.status.jobs}
+    """Return one event if the phase or any job's state has changed."""
+    before = {(job.project, job.job_id): job.status for job in drain.status.jobs}
     changed = [
         f"{job.job_id} {job.status}" for job in status.jobs if before.get((job.project, job.job_id)) != job.status
     ]
     begun = drain.status.started is None
     if not changed and not begun and (status.phase, status.cancelled) == (drain.status.phase, drain.status.cancelled):
         return ()
-    phase = "cancelled" if status.cancelled else status.phase
+    phase = "drain was cancelled" if status.cancelled else _PHASE_MESSAGES[status.phase]
     message = f"{phase}: {named(changed)}" if changed else phase
     failed = status.phase in ("partial", "failed") and not status.cancelled
     payload = {"phase": status.phase, "counts": status.counts.model_dump(mode="json")}

@@ -1,4 +1,4 @@
-"""The data that a pass over a drain reads."""
+"""The state that a drain reconcile reads."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ class DrainView:
     node: Node | None = None
     pool: Pool | None = None
     jobs: Sequence[JobSeen] = ()
-    """Those that are on the node, and those that were when the drain began, in the order of their bundles."""
+    """Jobs that are on the node or were when the drain began, ordered by bundle."""
     reservations: Sequence[Reservation] = ()
-    """Those with capacity on the node."""
+    """Reservations that hold capacity on the node."""
     plans: Plans = field(default_factory=Plans)
     refusal: str = ""
-    """Why the provider refuses to terminate the machine."""
+    """The provider's reason for rejecting the termination."""
     served: bool = False
-    """Node services run there, which no drain moves."""
+    """The node runs node services, which a drain never moves."""
     closed: bool = True
-    """The node still takes no jobs because of a drain."""
+    """The node is still cordoned by a drain."""
 
 
 def keeps_machine(drain: Drain, node: Node | None) -> bool:
-    """Whether the machine is not terminated once it is empty: it registered itself, or the drain says so."""
+    """Return True if the machine is left running once empty: it is self-registered, or the drain says to keep it."""
     return drain.spec.when_empty == "keep" or node is None or node.spec.provider == "agent"
 
 
@@ -49,24 +49,24 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
     node = reader.by_name(Node, drain.spec.node)
     claims = reader.allocations(node=drain.spec.node)
     owners = {claim.owner for claim in claims if not claim.service}
-    here = {ref for ref in owners if ref.kind == "job"}
-    known = {job_ref(one.job_id, one.project) for one in drain.status.jobs}
-    jobs = see_jobs(here, known, reader)
+    on_node = {ref for ref in owners if ref.kind == "job"}
+    recorded = {job_ref(entry.job_id, entry.project) for entry in drain.status.jobs}
+    jobs = see_jobs(on_node, recorded, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
     return DrainView(
         node=node,
         pool=None if node is None else reader.by_name(Pool, node.spec.pool),
         jobs=jobs,
-        reservations=tuple(found for found in reservations if isinstance(found, Reservation)),
+        reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
         plans=read_plans([seen.job for seen in jobs if seen.job is not None and seen.here], reader),
-        refusal="" if node is None else _refusal(node, reader),
+        refusal="" if node is None else _termination_error(node, reader),
         served=any(claim.service for claim in claims),
         closed=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
     )
 
 
 def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) -> tuple[JobSeen, ...]:
-    """The jobs on a node and those that have left it. Each bundle is read once."""
+    """Read the jobs on a node and the jobs that have left it, loading each bundle only once."""
     jobs = {ref: job for ref in {*here, *left} if isinstance(job := reader.find(ref), Job)}
     names = {(job.project, job.spec.bundle) for job in jobs.values()}
     bundles = {(project, name): reader.by_name(Bundle, name, project) for project, name in names}
@@ -89,11 +89,11 @@ def see_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) 
             missing_secret=next((key for key in keys if not reader.has_secret(job.project, key.secret, key.key)), None),
         )
 
-    return _in_order(map(see, {*here, *left}), bundles)
+    return _sort_jobs(map(see, {*here, *left}), bundles)
 
 
-def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle | None]) -> tuple[JobSeen, ...]:
-    """By project, bundle and role, and within a copy in the order of the bundle's `jobs`."""
+def _sort_jobs(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle | None]) -> tuple[JobSeen, ...]:
+    """Sort by project, bundle and role, and then by position in the bundle's `jobs`."""
     order = {
         name: [member for entry in bundle.spec.jobs for member in entry.members]
         for name, bundle in bundles.items()
@@ -105,17 +105,17 @@ def _in_order(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle 
         if key is None:
             return (seen.ref.project, seen.ref.name, 0, 0, "")
         names = order.get((seen.ref.project, key.bundle), [])
-        at = names.index(key.job) if key.job in names else len(names)
-        return (seen.ref.project, key.bundle, ROLES.index(key.role), at, key.job)
+        index = names.index(key.job) if key.job in names else len(names)
+        return (seen.ref.project, key.bundle, ROLES.index(key.role), index, key.job)
 
     return tuple(sorted(jobs, key=place))
 
 
 def read_plans(jobs: Iterable[Job], reader: FleetReader) -> Plans:
-    """The data to plan these jobs with."""
-    listed = list(jobs)
-    pools = {name: reader.by_name(Pool, name) for name in sorted({job.spec.pool for job in listed})}
-    bundles = {(job.project, job.spec.bundle) for job in listed}
+    """Read the inputs needed to find targets for these jobs."""
+    job_list = list(jobs)
+    pools = {name: reader.by_name(Pool, name) for name in sorted({job.spec.pool for job in job_list})}
+    bundles = {(job.project, job.spec.bundle) for job in job_list}
     return Plans(
         fleet=reader.fleet(),
         provisioners={
@@ -123,16 +123,18 @@ def read_plans(jobs: Iterable[Job], reader: FleetReader) -> Plans:
             for name, pool in pools.items()
             if pool is not None
         },
-        mates={(project, bundle): _mates(project, bundle, reader) for project, bundle in sorted(bundles)},
+        mates={(project, bundle): _siblings(project, bundle, reader) for project, bundle in sorted(bundles)},
     )
 
 
-def _mates(project: str, bundle: str, reader: FleetReader) -> tuple[Mate, ...]:
+def _siblings(project: str, bundle: str, reader: FleetReader) -> tuple[Mate, ...]:
     return tuple(Mate(job.ref, job.spec) for job in reader.bundle_jobs(bundle, project))
 
 
-def _refusal(node: Node, reader: FleetReader) -> str:
+def _termination_error(node: Node, reader: FleetReader) -> str:
     if node.status.terminate is None:
         return ""
-    rejected = (one for one in reader.effects(node.uid) if one.kind == TERMINATE and one.state == "rejected")
-    return next((one.error or one.code or "no reason given" for one in rejected), "")
+    rejected = (
+        effect for effect in reader.effects(node.uid) if effect.kind == TERMINATE and effect.state == "rejected"
+    )
+    return next((effect.error or effect.code or "no reason given" for effect in rejected), "")

@@ -1,1 +1,1 @@
-"""The controller of jobs: places, starts, restarts and stops them."""
+"""The job controller, which schedules, starts, restarts and stops jobs."""

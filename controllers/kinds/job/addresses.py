@@ -1,4 +1,4 @@
-"""The addresses of other jobs: a job starts once it has all of them, and starts again when one has changed."""
+"""Peer addresses: a job starts once all of them are known, and restarts when one changes."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from rmctl.resources.records.event import Event
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
-    """Restart an instance that was started with other addresses. It stays on its node, and no restart is counted.
+    """Restart an instance that was started with outdated addresses, on the same node and without counting a restart.
 
-    Without an instance, the next one gets the new addresses.
+    If there is no instance, the next one receives the new addresses.
     """
     spec, status = builder.job.spec, builder.status
     current = shown_peers(spec.peers)
     if current == status.peers or builder.outdated:
         return builder
-    runs = isinstance(builder.wanted_state, Running | StartSent | StartUnknown)
+    is_running = isinstance(builder.wanted_state, Running | StartSent | StartUnknown)
     changed = [spec.peers[key] for key in changed_peers(spec.peers, status.peers)]
-    if not runs or not changed:
+    if not is_running or not changed:
         return builder.with_status(peers=current)
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
-        event = Event("PeerMoved", f"gets changed files because {_moves(changed)}")
+        event = Event("PeerMoved", f"is reloading its files because {_describe_changes(changed)}")
         return builder.with_status(peers=current).adding(events=(event,))
-    answer = after_backup(builder.job, builder.view.sibling_jobs, permits.ask(builder, Request("addresses")))
-    if isinstance(answer, Wait):
-        return permits.wait(builder, "addresses", answer)
-    builder = permits.take(builder, "addresses", answer)
+    verdict = after_backup(builder.job, builder.view.sibling_jobs, permits.ask(builder, Request("addresses")))
+    if isinstance(verdict, Wait):
+        return permits.wait(builder, "addresses", verdict)
+    builder = permits.take(builder, "addresses", verdict)
     restarted = builder.with_status(peers=current, attempt=status.next_attempt, next_node=status.node)
-    return restarted.adding(events=(Event("PeerMoved", f"restarted because {_moves(changed)}"),))
+    return restarted.adding(events=(Event("PeerMoved", f"restarted because {_describe_changes(changed)}"),))
 
 
-def _moves(changed: Sequence[Sequence[Place]]) -> str:
-    """`db moved from node-a to node-b`"""
+def _describe_changes(changed: Sequence[Sequence[Place]]) -> str:
+    """Describe the address changes, for example `db moved from node-a to node-b`."""
     moved = {place.job: place for places in changed for place in places if place.moved_from is not None}
     if not moved:
         return "the addresses that it uses have changed"
@@ -51,7 +51,7 @@ def _short(job: str) -> str:
 
 
 def missing(builder: DecisionBuilder) -> str:
-    """For which address the job waits, and why there is none; empty if it has all."""
+    """Describe the address that the job is waiting for and why it is missing, or return an empty string."""
     spec = builder.job.spec
     key = next((key for key, places in spec.peers.items() if not places), None)
     if key is None:
@@ -59,21 +59,21 @@ def missing(builder: DecisionBuilder) -> str:
     reference = reference_of(key)
     name = reference.name
     if reference.bundle:
-        return f"waits for the address of {name}, which has no place yet"
-    same = [
+        return f"is waiting for the address of {name}, which is not scheduled yet"
+    referenced = [
         other
         for other in builder.view.siblings
         if other.mate.spec.role == spec.role and reference.job in (other.mate.spec.job_name, other.mate.spec.entry)
     ]
-    if any(other.waits for other in same):
-        return f"waits for the address of {name}, which waits for a place"
-    if any(other.node for other in same):
-        return f"waits for the address of {name}, whose node has not reported it yet"
-    return f"waits for the address of {name}, which does not run"
+    if any(other.waits for other in referenced):
+        return f"is waiting for the address of {name}, which is waiting for a node"
+    if any(other.node for other in referenced):
+        return f"is waiting for the address of {name}, whose node has not reported it yet"
+    return f"is waiting for the address of {name}, which is not running"
 
 
 def wait(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
-    """Hold the place on the node: other jobs may wait for the address of this one."""
+    """Keep the allocation while waiting, because other jobs may be waiting for this job's address."""
     address = builder.view.node(node).address or None
-    ready = condition("Ready", False, "Starting", f"is placed on {node} and {missing(builder)}")
+    ready = condition("Ready", False, "Starting", f"is assigned to {node} and {missing(builder)}")
     return builder.with_status(phase="starting", address=address).report(ready, placed_on=node, cite=cite)

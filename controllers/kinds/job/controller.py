@@ -1,4 +1,4 @@
-"""Job: places a job, starts and stops its instances, restarts it after failures, and gives it up past its limit."""
+"""Reconciles a job: schedules it, starts and stops its instances, and restarts it up to its restart limit."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ def _drop_rows(tx: Tx, job: Job) -> None:
 
 
 class JobController:
-    """Keeps at most one wanted instance of each job running, on a node that the placer chose.
+    """Keeps at most one desired instance of each job running, on a node chosen by the placer.
 
-    The run generation and the attempt in the job's status identify that instance. A step that replaces it raises one of
-    them in the commit that gives the old instance up, so nothing is counted twice.
+    The run generation and attempt in the job's status identify that instance. A step that replaces the instance
+    increments one of them in the same commit that abandons the old instance, so nothing is counted twice.
     """
 
     kind = "job"
@@ -84,7 +84,7 @@ def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
-    """Follow the wanted instance, recover from its end, or find a node for it. This step sets the conditions."""
+    """Track the desired instance, recover from its exit, or find it a node. This step sets the conditions."""
     if builder.job.deleting:
         return stopping.delete(builder)
     if moves.is_between(builder):
@@ -113,8 +113,8 @@ CHOOSE_INSTANCE: tuple[Step, ...] = (
     leaving.leave_drained_node,
     group.follow,
 )
-"""Steps that may replace or reload the wanted instance. Each asks `permits` first. An update comes before the smaller
-changes, because its new instance has those as well."""
+"""Steps that may replace or reload the desired instance. Each checks `permits` first. Updates come first, because
+the new instance also picks up the smaller changes."""
 CONVERGE: tuple[Step, ...] = (
     leaving.leave_ended_reservation,
     clock.close_failed_run,
@@ -130,18 +130,18 @@ CONVERGE: tuple[Step, ...] = (
     delisting.report,
     permits.settle,
 )
-"""Steps that make the nodes run the wanted instance and no other, and then complete the status."""
+"""Steps that start the desired instance, stop all others, and then fill in the status."""
 
 
 def _release_abandoned_claims(builder: DecisionBuilder) -> DecisionBuilder:
-    """Release the capacity of instances that the job has left behind in a move."""
+    """Release the allocations of instances that a move has left behind."""
     keep = builder.kept_instances
     ended = _with_ended_claims(builder).ended_claims
     return builder.adding(claims=tuple(Release(claim.id) for claim in ended if claim.instance not in keep))
 
 
 def _with_ended_claims(builder: DecisionBuilder) -> DecisionBuilder:
-    """Add the claims whose instances have ended or have never started, except that of a move's target."""
+    """Collect the allocations whose instances have ended or never started, except for a move's target."""
     claims = (claim for claim in builder.view.allocations if claim.instance != builder.move_target)
     ended = tuple(claim for claim in claims if isinstance(builder.states[claim.instance], (*ENDED, NotStarted)))
     return changed(builder, ended_claims=ended)

@@ -1,4 +1,4 @@
-"""The state that the steps of a job's reconcile pass along, and the decision that is built from it."""
+"""The state passed between the steps of a job's reconcile, and the decision built from it."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from rmctl.resources.values import changed
 
 @dataclass(frozen=True)
 class DecisionBuilder(Builder[JobStatus]):
-    """Everything that one reconcile has concluded so far about a job."""
+    """Accumulates the results of one job reconcile."""
 
     job: Job
     view: JobView
     facts: Facts
     states: Mapping[str, InstanceState]
-    """The state of each instance that has a claim, by its ID."""
+    """The state of each instance that has an allocation, keyed by instance ID."""
     ended_claims: tuple[Allocation, ...] = ()
-    """Claims of instances that have ended: kept for the next start, or released."""
+    """Allocations of ended instances, which are either reused for the next start or released."""
     no_place: bool = False
 
     @classmethod
@@ -42,13 +42,13 @@ class DecisionBuilder(Builder[JobStatus]):
         now = whole_milliseconds(facts.now)  # the precision with which a status stores instants
         states = {claim.instance: instances.state_of(claim, job.spec, view, now) for claim in view.allocations}
         status = after_clock_change(job.status, facts.clock_set_at, now)
-        if status.deferred is not None or status.blocker is not None:  # every reconcile decides these anew
+        if status.deferred is not None or status.blocker is not None:  # recomputed by every reconcile
             status = updated(status, deferred=None, blocker=None)
         return cls(job, view, facts, states, now=now, status=status)
 
     @property
     def wanted(self) -> str:
-        """The ID of the instance that the job should have. Raising the attempt replaces that instance."""
+        """The ID of the desired instance. Incrementing the attempt replaces that instance."""
         return instances.wanted(self.job.uid, self.status)
 
     @property
@@ -68,7 +68,7 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def move_target(self) -> str | None:
         """The ID of the new instance of a move that is under way."""
-        move = self.move_under_way
+        """The ID of the active move's new instance."""
         return None if move is None else move.target
 
     @property
@@ -78,12 +78,12 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def outdated(self) -> bool:
-        """Whether the present run does not have the spec of the job: it goes on until the next one can start."""
+        """True if the current run has an old spec. It keeps running until its replacement can start."""
         return run_fingerprint(self.job.spec) != self.status.run_fingerprint
 
     @property
     def reserved(self) -> tuple[Allocation, ...]:
-        """The claims that this pass makes."""
+        """The allocations made by this reconcile."""
         return tuple(claim.allocation for claim in self.claims if isinstance(claim, Reserve))
 
     @property
@@ -118,7 +118,7 @@ class DecisionBuilder(Builder[JobStatus]):
         finalizers: tuple[str, ...] | None = None,
         cite: Event | None = None,
     ) -> DecisionBuilder:
-        """Set the conditions. `unschedulable` and `stalled` are (reason, message); `next_pass` is in unix seconds."""
+        """Set the conditions. `unschedulable` and `stalled` are (reason, message); `next_pass` is a Unix time."""
         restarted_at = recent_restarts(self.status, self.now)
         limit = restart_limit(self.job.spec, self.view.pool)
         restarts = self.status.restarts.model_copy(
@@ -131,22 +131,22 @@ class DecisionBuilder(Builder[JobStatus]):
             self.status,
             observed_generation=self.job.generation,
             restarts=restarts,
-            conditions=tuple(found for found in conditions if found is not None),
+            conditions=tuple(candidate for candidate in conditions if candidate is not None),
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None
         reported = changed(self, status=status, finalizers=finalizers, no_place=no_place, cite=cite)
         return reported.requeue_at(next_pass, count_drops_at)
 
     def decision(self) -> Decision:
-        """The commit itself settles a cancelled effect that was never tried, and nothing else would enqueue the job."""
+        """Build the decision. Requeue after a cancellation: settling an unattempted effect does not enqueue the job."""
         decision = super().decision()
         return changed(decision, requeue_after=0.0) if self.cancel else decision
 
 
 def is_drained(builder: DecisionBuilder, node: str) -> bool:
-    """Whether jobs are moved away from a node: then nothing is kept for this job there."""
-    found = builder.view.fleet.node(node)
-    return found is not None and DRAINING in found.no_schedule
+    """Return True if the node is draining, in which case no capacity is held there for this job."""
+    fleet_node = builder.view.fleet.node(node)
+    return fleet_node is not None and DRAINING in fleet_node.no_schedule
 
 
 def _unschedulable(placed_on: str | None, refusal: tuple[str, str] | None) -> Condition | None:
@@ -156,11 +156,11 @@ def _unschedulable(placed_on: str | None, refusal: tuple[str, str] | None) -> Co
 
 
 def _crash_looping(status: JobStatus, ready: Condition) -> Condition | None:
-    """Reported from the second failure in a row on; False while the job is ready again."""
+    """Return the CrashLooping condition, set from the second consecutive failure. It is False while Ready is True."""
     if status.consecutive_failures < 2:
         return None
     last = status.last_exit
-    exit_ = "" if last is None else f", the last: {exit_status(last.code, last.signal)}"
+    exit_ = "" if last is None else f", most recently: {exit_status(last.code, last.signal)}"
     looping = ready.status != "True"
     reason = "RepeatedExit" if looping else "Running"
-    return condition("CrashLooping", looping, reason, f"{status.consecutive_failures} failures in a row{exit_}")
+    return condition("CrashLooping", looping, reason, f"{status.consecutive_failures} consecutive failures{exit_}")

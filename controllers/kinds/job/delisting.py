@@ -1,7 +1,7 @@
-"""Holds back the stop of an instance until the jobs with a ready list of its entry have stopped using its address.
+"""Delays stopping an instance until the jobs that have it in a ready list have stopped using its address.
 
-The instance is no longer the job's current one, so the bundles have taken it out of their lists. Each job that reloads
-such a list enqueues this one once it has been signalled: see `ready_lists`. The wait is stored in the job's status.
+The instance is no longer the job's current one, so the bundles have already removed it from their lists. Each job that
+reloads such a list enqueues this job once it is signalled (see `ready_lists`). The wait is stored in the job's status.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 RELOAD_SECONDS = 1.0
-"""The time that a program gets between its reload signal and the stop of an instance that it was using."""
+"""Grace period between a program's reload signal and the stop of an instance that it was using."""
 SIGNAL_TIMEOUT_SECONDS = 10.0
 
 
 def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
-    """Set `status.pendingStops` to the unwanted instances that must not be ordered to stop yet."""
+    """Set `status.pendingStops` to the obsolete instances that must not be stopped yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     if not before and not any(user.status.ready_lists for user in builder.view.address_users):
         return builder
@@ -43,23 +43,23 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _may_wait(builder: DecisionBuilder, claim: Allocation, row: Instance) -> bool:
-    """Whether the instance can have been listed, has not been ordered to stop, and is not being evicted."""
+    """Return True if the instance may have been listed, has no stop command yet, and is not being evicted."""
     permit = builder.status.disruption
     evicted = (
         claim.node in builder.view.ending
         or (claim.ends_at is not None and claim.ends_at <= builder.now)
         or (permit is not None and (permit.cause, permit.instance) == ("eviction", row.id))
     )
-    ordered = instances.read(row.id).stop_key in builder.view.effects
-    return row.state == "ready" and bool(row.ports) and not evicted and not ordered
+    stop_sent = instances.read(row.id).stop_key in builder.view.effects
+    return row.state == "ready" and bool(row.ports) and not evicted and not stop_sent
 
 
 def _wait(
     builder: DecisionBuilder, row: Instance, stop: PendingStop | None
 ) -> tuple[DecisionBuilder, PendingStop | None]:
-    """None once the instance may stop.
+    """Return the pending stop, or None once the instance may be stopped.
 
-    A list that already lacks the address may have lost it a moment ago, so its job gets the time to reload too.
+    A list that already lacks the address may have only just dropped it, so its job is also given time to reload.
     """
     lists, now = list(_lists_with_alternative(builder)), builder.now
     if not lists:
@@ -73,7 +73,7 @@ def _wait(
         stop = PendingStop(instance=row.id, since=since, signalled_at=signalled_at)
         stops_at = signalled_at + RELOAD_SECONDS
         return (builder.requeue_at(stops_at), stop) if now < stops_at else (builder, None)
-    deadline = max(since, builder.view.server_started_at) + SIGNAL_TIMEOUT_SECONDS  # no server, no signal
+    deadline = max(since, builder.view.server_started_at) + SIGNAL_TIMEOUT_SECONDS  # excludes server downtime
     if now < deadline:
         return builder.requeue_at(deadline), PendingStop(instance=row.id, since=since, waiting_for=waiting_for)
     message = (
@@ -84,7 +84,7 @@ def _wait(
 
 
 def _lists_with_alternative(builder: DecisionBuilder) -> Iterator[tuple[Job, tuple[Place, ...]]]:
-    """Other jobs' ready lists of this entry that have another ready instance. Without one, waiting helps nobody."""
+    """Yield other jobs' ready lists of this entry that have another ready instance. Otherwise waiting is pointless."""
     job, spec = builder.job, builder.job.spec
     ready_roles = {other.spec.role for other in _same_entry(builder) if is_listed_as_ready(other)}
     if not job.deleting and permits.is_ready(builder):
@@ -103,7 +103,7 @@ def _same_entry(builder: DecisionBuilder) -> list[Job]:
 
 
 def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> DecisionBuilder:
-    """The timeout of `stoppingSource` is the source's grace period, so it runs from the stop command."""
+    """Pause the `stoppingSource` timeout, which is the source's grace period, until the stop command is sent."""
     move = builder.status.move
     if move is None or move.phase != "stoppingSource":
         return builder
@@ -116,7 +116,7 @@ def _pause_move(builder: DecisionBuilder, before: Mapping[str, PendingStop]) -> 
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
-    """Say what a stop is waiting for. When this job stops serving, others that are waiting may have no reason to."""
+    """Report what a stop is waiting for. If this job stops serving, enqueue siblings, whose wait may be moot."""
     job, status = builder.job, builder.status
     waiting = tuple(other.ref for other in _same_entry(builder) if other.status.pending_stops)
     if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):
@@ -124,7 +124,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     if not status.pending_stops:
         return builder
     clause = _explain(status.pending_stops[0])
-    return builder.with_status(conditions=tuple(_with_clause(each, clause) for each in status.conditions))
+    return builder.with_status(conditions=tuple(_with_clause(existing, clause) for existing in status.conditions))
 
 
 def _with_clause(ready: Condition, clause: str) -> Condition:
@@ -135,5 +135,5 @@ def _with_clause(ready: Condition, clause: str) -> Condition:
 
 def _explain(stop: PendingStop) -> str:
     if not stop.waiting_for:
-        return f"its address has left all ready lists, and the stop follows after {format_duration(RELOAD_SECONDS)}"
+        return f"its address was removed from all ready lists; stopping after {format_duration(RELOAD_SECONDS)}"
     return f"the stop is waiting for {', '.join(stop.waiting_for)} to reload without its address"

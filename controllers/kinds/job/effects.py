@@ -1,4 +1,4 @@
-"""The effects StartJob and StopJob: orders to the agent of a node, as plain values."""
+"""Builds the effects, such as StartJob and StopJob, that send commands to a node's agent."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def start(
     takes_over: bool = False,
     status: JobStatus | None = None,
 ) -> Effect:
-    """`key` is the instance key, by default the role. `status` is this reconcile's, by default the stored one."""
+    """Build a StartJob effect. `key` defaults to the job's role, and `status` to its stored status."""
     status = status or job.status
     run = None if status.schedule is None else status.schedule.run
     request = StartRequest(
@@ -58,67 +58,73 @@ def start(
 
 
 def prepare(start: Effect, instance: instances.InstanceId) -> Effect:
-    """The order to prepare this instance instead of starting it, so that `begin` can start it at once."""
+    """Turn a start into a command that only prepares the instance, so that `begin` can start it instantly."""
     return changed(start, kind="PrepareJob", key=instance.prepare_key)
 
 
 def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:
-    return Effect("StartPreparedJob", instance.begin_key, PROVIDER, _about(job, str(instance)), target=node)
+    return Effect("StartPreparedJob", instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
 
 
 def stop(job: Job, instance: instances.InstanceId, node: str, *, again: int = 0, kill: bool = False) -> Effect:
-    """`again` is the number of earlier stops of this instance. `kill` leaves it no grace period."""
+    """Build a StopJob effect. `again` counts this instance's earlier stops. `kill` skips the grace period."""
     key = f"{instance.stop_key}/{again + 1}" if again else instance.stop_key
-    request = _about(job, str(instance)) | ({"graceSeconds": 0} if kill else {})
+    request = _instance_fields(job, str(instance)) | ({"graceSeconds": 0} if kill else {})
     return Effect(STOP, key, PROVIDER, request, target=node)
 
 
 def write_files(job: Job, instance: instances.InstanceId, node: str) -> Effect:
-    """The order to write the present files beside a running instance, and to send it the job's reload signal."""
+    """Build the command that writes a running instance's current files and sends it the job's reload signal."""
     files = job.spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, include={"files"}).get("files", {})
-    request = _about(job, str(instance)) | {"files": files, "signal": job.spec.reload_signal} | filled_values(job.spec)
+    request = (
+        _instance_fields(job, str(instance))
+        | {"files": files, "signal": job.spec.reload_signal}
+        | filled_values(job.spec)
+    )
     request |= ready_lists.request_fields(job.spec)
     return Effect("WriteFiles", f"{instance.files_key}{job.generation}", PROVIDER, request, target=node)
 
 
 def filled_values(spec: JobSpec) -> Document:
-    """The values for references in files, whose texts are read when the order is sent. Empty without such files."""
+    """Return the values to substitute into the job's files, if any. File contents are read when the command is sent."""
     if not any(file.fill for file in spec.files.values()):
         return {}
     ports = spec.requirements.host_ports
     values = reference_values(spec.peers) | ({OWN_PORT: ports[0].partition("/")[0]} if ports else {})
     entries = {file.each for file in spec.files.values() if file.each is not None and not file.ready}
-    each = {entry: [_each(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)}
+    each = {
+        entry: [_endpoint_values(place) for place in spec.peers.get(f"{entry}.all", ())] for entry in sorted(entries)
+    }
     return {**({"values": values} if values else {}), **({"each": each} if each else {})}
 
 
-def _each(place: Place) -> Document:
+def _endpoint_values(place: Place) -> Document:
     return {EACH_ADDRESS: place.address, EACH_PORT: str(place.port)}
 
 
 def pull(job: Job, node: str) -> Effect:
-    """The order to get the image of the present spec, for its next run."""
-    chosen = job.spec.container or Container()
-    login = {} if chosen.login is None else {"login": chosen.login.model_dump(mode="json")}
+    """Build the command that pulls the current spec's image ahead of the next run."""
+    container = job.spec.container or Container()
+    login = {} if container.login is None else {"login": container.login.model_dump(mode="json")}
     digest = job.spec.image_digest
     image = job.spec.image if digest is None else f"{name_of(job.spec.image or '')}@{digest}"
     request = {"image": image, "project": job.project, **login}
-    always = {"always": True} if chosen.pull == "always" and digest is None else {}
+    always = {"always": True} if container.pull == "always" and digest is None else {}
     return Effect(PULL, f"{pull_keys(job)}{node}", PROVIDER, {**request, **always}, target=node)
 
 
 def pull_keys(job: Job) -> str:
-    """The beginning of the keys of pulls for the present spec."""
+    """Return the key prefix of the current spec's pull effects."""
     return f"pull/{job.generation}/"
 
 
 def hand_over(
     job: Job, step: Literal["pause", "apply", "resume"], instance: str, node: str, move: int, payload: str | None = None
 ) -> Effect:
-    """One step of a handover: the source pauses its output, the target goes on from there, or the source does."""
-    request = _about(job, instance) | {"move": move} | ({} if payload is None else {"payload": payload})
+    """Build one handover step: the source pauses its output, the target takes over, or the source resumes."""
+    request = _instance_fields(job, instance) | {"move": move} | ({} if payload is None else {"payload": payload})
     return Effect(HANDOVER[step], f"{step}/{move}", PROVIDER, request, target=node)
 
 
-def _about(job: Job, instance: str) -> Document:
+def _instance_fields(job: Job, instance: str) -> Document:
     return {"project": job.project, "job": job.name, "jobUid": job.uid, "instance": instance}

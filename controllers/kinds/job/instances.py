@@ -1,4 +1,4 @@
-"""The instances of a job: their ids, and the state of each."""
+"""Instance IDs, and the state of each of a job's instances."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
 REPORT_SECONDS = 60.0
-"""An agent reports an instance right after its start. Without a report for this long it does not know the instance."""
+"""An agent reports an instance right after starting it. After this long without a report, it counts as missing."""
 RECHECK_SECONDS = 5.0
 
 
@@ -38,7 +38,7 @@ class InstanceId(NamedTuple):
 
     @property
     def files_key(self) -> str:
-        """The beginning of the keys of writes to this instance."""
+        """The key prefix of this instance's WriteFiles effects."""
         return f"files/{self.generation}/{self.attempt}/"
 
     @property
@@ -47,22 +47,22 @@ class InstanceId(NamedTuple):
 
 
 def read(text: str) -> InstanceId:
-    """Parse an instance id. Raises ValueError."""
+    """Parse an instance ID. Raises ValueError if it is malformed."""
     uid, generation, attempt = text.rsplit(".", 2)
     return InstanceId(uid, int(generation), int(attempt))
 
 
 def wanted(uid: str, status: JobStatus) -> str:
-    """The id of the instance that the job is to have."""
+    """Return the ID of the job's desired instance."""
     return str(InstanceId(uid, status.run_generation, status.attempt))
 
 
 class NotStarted(NamedTuple):
-    """Capacity is claimed; the start has not been ordered."""
+    """Capacity is allocated, but no start command has been issued."""
 
 
 class StartSent(NamedTuple):
-    """The start is ordered, and the agent has not reported the instance yet."""
+    """The start command has been issued, but the agent has not reported the instance yet."""
 
     record: EffectRecord
 
@@ -78,7 +78,7 @@ class Running(NamedTuple):
 
 
 class StartRefused(NamedTuple):
-    """The agent refused the start."""
+    """The agent rejected the start command."""
 
     record: EffectRecord
 
@@ -88,20 +88,20 @@ class Exited(NamedTuple):
 
 
 class Missing(NamedTuple):
-    """The instance was started, and its agent does not know it."""
+    """The instance was started, but its agent has no record of it."""
 
 
 class NodeLost(NamedTuple):
-    """The node is lost, and the job's `onDisconnect` rule gives the instance up."""
+    """The node is lost, and the job's `onDisconnect` policy treats the instance as ended."""
 
 
 InstanceState = NotStarted | StartSent | StartUnknown | Running | StartRefused | Exited | Missing | NodeLost
 ENDED = (StartRefused, Exited, Missing, NodeLost)
-"""States in which no process is left, so that the claim can be released."""
+"""States in which no process remains, so the allocation can be released."""
 
 
 def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> InstanceState:
-    """The agent's report takes precedence over the outcome of the effect."""
+    """Return the instance's state. The agent's report takes precedence over the effect's outcome."""
     row = view.instance(claim.instance)
     if row is not None and not row.alive:
         return Exited(row)
@@ -122,20 +122,20 @@ def state_of(claim: Allocation, spec: JobSpec, view: JobView, now: float) -> Ins
 
 
 def may_have_started(state: InstanceState | None) -> bool:
-    """Whether the instance may be alive. A start that has never been attempted is not."""
+    """Return True if the instance may be alive, which requires that its start was at least attempted."""
     return isinstance(state, Running | StartUnknown) or (isinstance(state, StartSent) and state.record.attempts > 0)
 
 
 def start_of(view: JobView, instance: str) -> EffectRecord | None:
-    """The order that created an instance: to start it, or to prepare it."""
+    """Return the start or prepare command that created an instance."""
     key = read(instance)
     return view.effects.get(key.start_key) or view.effects.get(key.prepare_key)
 
 
 def is_given_up(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> bool:
-    """Whether an instance on this node counts as ended because the node is lost.
+    """Return True if an instance on this node counts as ended because the node is lost.
 
-    With `replace` there is no need to wait for that once a machine that is being terminated has disconnected.
+    With `onDisconnect: replace`, this also applies as soon as a terminating machine disconnects.
     """
     gone = node.terminating_since is not None and not node.connected
     if gone and spec.on_disconnect == "replace" and not spec.node_service:
@@ -144,7 +144,7 @@ def is_given_up(node: NodeState, spec: JobSpec, start: EffectRecord | None) -> b
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:
-    """Only the silence of a connected agent shows that an instance does not exist."""
+    """Return True if the instance does not exist. Only a connected agent's failure to report it proves that."""
     node = view.node(start.target)
     if start.state != "applied" or node.silent or not node.connected:
         return False
@@ -155,7 +155,7 @@ def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float)
 
 
 def next_start_check(start: EffectRecord, now: float) -> float | None:
-    """When to check again a start without a reported instance: once the report is overdue, then every few seconds."""
+    """Return when to recheck a start with no reported instance: once the report is overdue, then every few seconds."""
     return None if start.state != "applied" else max(_report_due(start), now + RECHECK_SECONDS)
 
 
@@ -164,12 +164,12 @@ def _report_due(start: EffectRecord) -> float:
 
 
 def may_be_alive(node: NodeState, start: EffectRecord | None) -> bool:
-    """Whether an instance may be alive on a node that does not report it."""
+    """Return True if an instance may still be alive on a node that is not reporting it."""
     return not node.given_up and not (node.lost and fenced(start))
 
 
 def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
-    """Starts sent to nodes that have not been heard since: each may have created an instance."""
+    """Return the starts sent to nodes that have not responded since. Each may have created an instance."""
     return [
         start
         for start in view.effects.values()
@@ -180,7 +180,7 @@ def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
 
 
 def _cannot_have_arrived(node: NodeState, start: EffectRecord) -> bool:
-    """The launched instance's agent has never connected, and no attempt is left that could reach it if it does."""
+    """Return True if the new node's agent has never connected, and the start will not be retried."""
     return bool(node.machine) and start.final
 
 

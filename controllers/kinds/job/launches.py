@@ -1,6 +1,6 @@
-"""The instances that are launched for a job: which count against `machinesPerJobPerHour`, and their devices.
+"""Tracks the cloud instances launched for a job: their devices, and which count against `machinesPerJobPerHour`.
 
-A job is placed on the devices that the instance type declares, and started on those that the instance reports.
+A job is scheduled on the devices that the instance type declares, and started on those that the instance reports.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from rmctl.resources.records.machine import are_planned
 
 
 def identity(builder: DecisionBuilder, attempt: int) -> str:
-    """Determines the name of a new node, so that a repeated reconcile launches no second instance."""
+    """Return the seed for a new node's name, so that a repeated reconcile does not launch a second instance."""
     return f"{builder.job.uid} {builder.status.run_generation} {attempt}"
 
 
 def charge(builder: DecisionBuilder) -> DecisionBuilder:
-    """Update the count of a job that is about to be scheduled again. This reads its last exit and its refusals."""
+    """Update the launch count from the job's last exit and rejected starts, before it is rescheduled."""
     charged = (_charged(builder, launch) for launch in builder.status.launches)
     return _with_launches(builder, [launch for launch in charged if launch is not None])
 
 
 def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
-    """Launch the assignment's instance, if it needs one. An instance that the job returns to is not used up."""
+    """Launch the assignment's instance, if it needs one. An instance that the job returns to is not counted."""
     assert assignment.placed is not None
-    node, known = assignment.placed.node, builder.status.launches
+    node, previous = assignment.placed.node, builder.status.launches
     if assignment.machine is not None:
         builder = builder.adding(changes=(AddNode(assignment.machine),))
-    elif all(launch.node != node for launch in known):
+    elif all(launch.node != node for launch in previous):
         return builder
-    used = [launch for launch in known if launch.used_up_at is not None and launch.node != node]
+    used = [launch for launch in previous if launch.used_up_at is not None and launch.node != node]
     return _with_launches(builder, [*used, Launch(node=node)])
 
 
@@ -52,11 +52,11 @@ def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
 
 
 def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
-    """None for a launch that no longer counts."""
+    """Return the updated launch, or None if it no longer counts."""
     if launch.used_up_at is None:
         launch = _with_outcome(builder, launch)
     expired = launch.used_up_at is not None and builder.now - launch.used_up_at >= HOUR
-    reclaimed = launch.lost and launch.node in builder.view.ended_launches  # a job can hang an instance, but not end it
+    reclaimed = launch.lost and launch.node in builder.view.ended_launches  # a job can hang a VM, but not terminate it
     return None if expired or reclaimed else launch
 
 
@@ -81,14 +81,14 @@ def _with_launches(builder: DecisionBuilder, launches: list[Launch]) -> Decision
 
 
 def wait_for_devices(builder: DecisionBuilder, node: str, *, cite: Event | None = None) -> DecisionBuilder:
-    """Wait until the machine reports its devices, which wakes the job."""
+    """Wait for the machine to report its devices, which enqueues the job."""
     machine = builder.view.node(node).machine or "its machine"
-    ready = condition("Ready", False, "Provisioning", f"waits for {node}: {machine} is being started")
+    ready = condition("Ready", False, "Provisioning", f"is waiting for {node}: {machine} is starting")
     return builder.report(ready, placed_on=node, cite=cite)
 
 
 def has_reported_devices(builder: DecisionBuilder, claim: Allocation) -> bool:
-    """Whether the claim is on planned devices that its node has replaced with real ones."""
+    """Return True if the allocation refers to planned devices that the node has since replaced with real ones."""
     node = builder.view.fleet.node(claim.node)
     if node is None or not are_planned(booking.device for booking in claim.devices):
         return False
@@ -96,7 +96,7 @@ def has_reported_devices(builder: DecisionBuilder, claim: Allocation) -> bool:
 
 
 def claim_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
-    """Place the job again once the machine has reported its devices: mostly there, elsewhere if they are too few."""
+    """Reschedule the job once the machine reports its devices: on the same node, unless it has too few."""
     claim = builder.wanted_claim
     if claim is None or not isinstance(builder.wanted_state, NotStarted) or not has_reported_devices(builder, claim):
         return builder
@@ -107,7 +107,13 @@ def claim_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
     tier = next((tier for tier in policy.tiers if tier.name == node.tier), None)
     with builder.view.fleet.without([claim.id]) as fleet:
         request = placement_request(builder.job, builder.status, builder.view, fleet, now=builder.now)
-        came = fleet.node(claim.node)
-        refused = refusal(request, came, context_of(request, fleet, tier)) if came is not None and tier else None
-    problem = () if refused is None else (Event("JobUpdated", f"leaves {node.name}: it {refused.text}", "Warning"),)
+        reported_node = fleet.node(claim.node)
+        rejection = (
+            refusal(request, reported_node, context_of(request, fleet, tier))
+            if reported_node is not None and tier
+            else None
+        )
+    problem = (
+        () if rejection is None else (Event("JobUpdated", f"is leaving {node.name}: it {rejection.text}", "Warning"),)
+    )
     return builder.with_status(attempt=builder.status.next_attempt).adding(events=problem)

@@ -1,4 +1,4 @@
-"""The beginning of a move: its target, and then its turn."""
+"""Starts a move: allocates a target node, then waits for the move's turn."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.values import changed
 
-LEAVES = "the job moves away from it"
-"""Why the placer leaves out the node of a moving job."""
+LEAVES = "the job is moving off this node"
+"""Why the placer excludes a moving job's source node."""
 
 
 def take_up(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
@@ -37,7 +37,7 @@ def take_up(builder: DecisionBuilder, migration: Migration) -> DecisionBuilder:
 
 
 def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionBuilder | None:
-    """Move the job to an instance with its new spec. None if no other node fits."""
+    """Start moving the job to an instance with its new spec. Return None if no other node fits."""
     claim, status = builder.wanted_claim, builder.status
     assert claim is not None
     if builder.facts.conflicts:
@@ -57,7 +57,7 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
 
 
 def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
-    """One move at a time: migrations that came meanwhile are refused, and read that from the job."""
+    """Reject other migrations, since a job makes one move at a time. They read the rejection from its status."""
     move = move_steps.current_move(builder)
     others = tuple(m.name for m in builder.view.migrations if m.name != move.migration and not m.status.over)
     added = tuple(name for name in others if name not in move.refused)
@@ -68,90 +68,90 @@ def refuse_others(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def find_place(builder: DecisionBuilder) -> DecisionBuilder:
-    """Claim a target, unless the job could not use it for an unknown time."""
+    """Allocate a target, unless the move may have to wait indefinitely before using it."""
     move = move_steps.current_move(builder)
-    unwanted = move_steps.why_unwanted(builder)
-    if unwanted:
-        return move_steps.end(builder, "aborted", unwanted)
+    abort_reason = move_steps.why_unwanted(builder)
+    if abort_reason:
+        return move_steps.end(builder, "aborted", abort_reason)
     state = builder.wanted_state
     if state is None or isinstance(state, ENDED):
-        return move_steps.end(builder, "aborted", "it does not run, and is placed elsewhere by itself")
+        return move_steps.end(builder, "aborted", "the job is not running and will be rescheduled automatically")
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
-        return move_steps.with_fields(builder, reason="waits until it has started")
+        return move_steps.with_fields(builder, reason="is waiting for the job to start")
     builder = move_steps.with_fields(builder, source=builder.wanted, source_node=state.row.node)
-    answer = permits.ask(builder, request_of(builder))
-    if isinstance(answer, Wait) and may_last(answer):
-        return _wait_without_target(builder, answer)
+    verdict = permits.ask(builder, request_of(builder))
+    if isinstance(verdict, Wait) and may_last(verdict):
+        return _wait_without_target(builder, verdict)
     if move.phase == "pending":
         builder = move_steps.enter(move_steps.with_fields(builder, reason=""), "placing")
     target = _claim_target(builder)
     if not isinstance(target, str):
         return target
     if move_steps.is_late(move_steps.current_move(builder), builder.now):
-        return move_steps.end(builder, "aborted", f"no place: {target}")
-    return move_steps.with_fields(builder, reason=f"waits for a place: {target}")
+        return move_steps.end(builder, "aborted", f"no target node: {target}")
+    return move_steps.with_fields(builder, reason=f"is waiting for a node: {target}")
 
 
-def may_last(answer: Wait) -> bool:
-    """Whether the move should hold no target meanwhile: the job that it is waiting for may need that capacity."""
-    return answer.reason != "Busy" or answer.job.status.phase == "pending"
+def may_last(verdict: Wait) -> bool:
+    """Return True if the move should wait without a target, because the blocking job may need that capacity."""
+    return verdict.reason != "Busy" or verdict.job.status.phase == "pending"
 
 
-def _wait_without_target(builder: DecisionBuilder, answer: Wait) -> DecisionBuilder:
+def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBuilder:
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
-    reason = explain(answer, "update" if move.is_replacement else "move")
-    if move.is_replacement:  # the update begins another one when it may
+    reason = explain(verdict, "update" if move.is_replacement else "move")
+    if move.is_replacement:  # the update starts a new move once it is allowed to
         return move_steps.end(builder, "aborted", reason)
-    if answer.reason == "RunningToCompletion" and answer.job.uid == builder.job.uid:
+    if verdict.reason == "RunningToCompletion" and verdict.job.uid == builder.job.uid:
         if migration is None or not migration.spec.force or DRAIN_LABEL in migration.labels:
             return move_steps.end(builder, "aborted", reason)
-        builder = move_steps.end(builder, "aborted", "it was running to completion, and is evicted instead")
+        builder = move_steps.end(builder, "aborted", "the job was running to completion, so it was evicted instead")
         evicted = permits.override(builder, "eviction")
         evicted = ends.end_instance(evicted, move.source_node, "evicted", f"evicted by {migration.ref}")
         return evicted.with_status(excluded_node=move.source_node, excluded_cause="evicted", excluded_reason=LEAVES)
-    coming = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == answer.job.ref)
-    if answer.reason == "LastReady" and not coming and move_steps.has_waited_for_place(builder):
+    is_starting = any(not sibling.serves for sibling in builder.view.siblings if sibling.ref == verdict.job.ref)
+    if verdict.reason == "LastReady" and not is_starting and move_steps.has_waited_for_place(builder):
         return move_steps.end(builder, "aborted", reason)
     builder = builder if move.phase == "pending" else move_steps.start_over(builder)
-    return move_steps.with_fields(permits.wait(builder, "move", answer), reason=f"is waiting: {reason}")
+    return move_steps.with_fields(permits.wait(builder, "move", verdict), reason=f"is waiting: {reason}")
 
 
 def _claim_target(builder: DecisionBuilder) -> DecisionBuilder | str:
-    """Schedule the new instance like a pending job, on any node but the source. A string says why there is none."""
+    """Schedule the new instance like a pending job, on any node but the source. On failure, return the reason."""
     job, view, move = builder.job, builder.view, move_steps.current_move(builder)
     if view.pool is None:
         return missing_pool(job.spec.pool, "bundle")
     if builder.facts.conflicts:
-        return "other jobs took the capacity while this one was planned"
-    if stays := group.why_it_stays(builder, move.source_node):
-        return stays
+        return "other jobs took the capacity while this job was being scheduled"
+    if blocker := group.why_it_stays(builder, move.source_node):
+        return blocker
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     with view.fleet.without(_claims_left_behind(builder)) as fleet:
         assignment = _assign(builder, provisioner, fleet)
     if isinstance(assignment, str):
         return assignment
-    answer = assignment.placed
-    assert answer is not None
+    placed = assignment.placed
+    assert placed is not None
     instance = instances.InstanceId(job.uid, builder.status.run_generation, builder.status.next_attempt)
     builder = launches.record(builder, assignment).adding(
-        claims=(Reserve(claim_for(builder, answer, str(instance)), assignment.request.labels),),
-        events=(placement_event(answer, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
+        claims=(Reserve(claim_for(builder, placed, str(instance)), assignment.request.labels),),
+        events=(placement_event(placed, summary(assignment.plan, provisioner.policy.ranking).to_dict()),),
     )
     builder = move_steps.with_fields(
         builder.with_status(issued=instance.attempt),
         target=str(instance),
-        target_node=answer.node,
-        gpu_index=gpu_index(answer),
-        reservation=reservation_of(answer),
+        target_node=placed.node,
+        gpu_index=gpu_index(placed),
+        reservation=reservation_of(placed),
         reason="",
     )
-    node, tier = view.fleet.node(answer.node), view.pool.spec.tier(answer.tier)
+    node, tier = view.fleet.node(placed.node), view.pool.spec.tier(placed.tier)
     boot_seconds = tier.provision_timeout_seconds if tier is not None and (node is None or not node.booted) else 0.0
     return move_steps.enter(builder, "preparing", extra_seconds=boot_seconds)
 
 
 def _claims_left_behind(builder: DecisionBuilder) -> list[str]:
-    """Co-located jobs are planned as if all of them had left the source, and any target that has failed."""
+    """Return the allocations to ignore when planning: the group's on the source node and on any failed target."""
     job, view = builder.job, builder.view
     owners = {f"{job.project}/{job.name}", *(peer.mate.owner for peer in group.mates(builder))}
     names = {claim.node for claim in view.allocations if _launch_problem(builder, claim.node)}
@@ -167,7 +167,7 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
     excluded = {**builder.facts.excluded, source: LEAVES}
     request = placement_request(builder.job, builder.status, builder.view, fleet, excluded, now=builder.now)
     if request.pin is not None:
-        return f"is bound to {request.pin}"
+        return f"is pinned to {request.pin}"
     if migration is not None:
         overrides = request.override_reservation or migration.spec.override_reservation
         request = changed(request, pin=migration.spec.target_node_id, override_reservation=overrides, spare="any")
@@ -179,14 +179,16 @@ def _assign(builder: DecisionBuilder, provisioner: Provisioner, fleet: FleetView
     if assignment.placed is not None:
         return assignment
     rejections = () if request.pin is None else plan(request, fleet, provisioner.policy).rejections
-    pinned = next((f"{refused.node} {refused.text}" for refused in rejections if refused.node == request.pin), "")
+    pinned = next(
+        (f"{rejection.node} {rejection.text}" for rejection in rejections if rejection.node == request.pin), ""
+    )
     return pinned or sentence(assignment.plan) + no_machines(request, fleet, provisioner.policy)
 
 
 def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
-    """Let a move that has not had its turn start over. It then finds its next target in the same reconcile.
+    """Restart a move that has not had its turn if its target is unusable. A new target is found in this reconcile.
 
-    That is also how it exchanges the planned devices of a new instance for the real ones.
+    This is also how a move swaps a new instance's planned devices for the real ones.
     """
     move = move_steps.current_move(builder)
     if move.phase != "preparing":
@@ -198,19 +200,19 @@ def give_up_unusable_target(builder: DecisionBuilder) -> DecisionBuilder:
         if problem or launches.has_reported_devices(builder, claim):
             return move_steps.start_over(builder).adding(
                 claims=(Release(claim.id),) if isinstance(state, NotStarted) else (),
-                events=(Event("JobUpdated", f"does not move to {claim.node}: {problem}", "Warning"),) * bool(problem),
+                events=(Event("JobUpdated", f"cannot move to {claim.node}: {problem}", "Warning"),) * bool(problem),
             )
     if not move.is_replacement and group.have_left(builder, move):
         return builder
-    answer = permits.ask(builder, request_of(builder))
-    if isinstance(answer, Wait) and may_last(answer):
+    verdict = permits.ask(builder, request_of(builder))
+    if isinstance(verdict, Wait) and may_last(verdict):
         return move_steps.start_over(builder)
     is_target_drained = not move.is_replacement and is_drained(builder, move.target_node or "")
     return move_steps.start_over(builder) if is_target_drained else builder
 
 
 def _launch_problem(builder: DecisionBuilder, name: str) -> str:
-    """Why an instance that the job is waiting for will not take it, or ""."""
+    """Return why the node that the job is waiting for cannot run it, or an empty string."""
     node = builder.view.nodes.get(name)
     if node is None:
         return "the node no longer exists"
@@ -218,27 +220,27 @@ def _launch_problem(builder: DecisionBuilder, name: str) -> str:
 
 
 def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
-    """Take the permit and the pool's `maxMoving` slot together, or neither. An update needs no slot."""
+    """Acquire the permit and one of the pool's `maxMoving` slots atomically. An update needs no slot."""
     move, request = move_steps.current_move(builder), request_of(builder)
-    answer = permits.ask(builder, request)
-    if isinstance(answer, Wait):
-        waiting = permits.wait(builder, request.cause, answer)
-        return move_steps.with_fields(waiting, reason=f"is waiting: {explain(answer, request.cause)}"), False
+    verdict = permits.ask(builder, request)
+    if isinstance(verdict, Wait):
+        waiting = permits.wait(builder, request.cause, verdict)
+        return move_steps.with_fields(waiting, reason=f"is waiting: {explain(verdict, request.cause)}"), False
     if not move.is_replacement:
         slot, limit = _slot(builder), move_steps.disruption_of(builder).max_moving
         others = [other for other in builder.view.slots if other.uid != slot.uid]
         moving = sum(other.taken and not other.exempt and other.pool == slot.pool for other in others)
         if moving >= limit and not slot.exempt:
-            jobs = f"{counted(moving, 'job')} of pool {slot.pool} {'is' if moving == 1 else 'are'} moving"
+            jobs = f"{counted(moving, 'job')} in pool {slot.pool} {'is' if moving == 1 else 'are'} moving"
             queued = builder if len(others) < len(builder.view.slots) else builder.adding(guards=(TakeSlot(slot),))
-            reason = f"waits for its turn: {jobs}, at most {limit} may at once"
+            reason = f"is waiting for its turn: {jobs}, and the limit is {limit}"
             return move_steps.with_fields(queued, reason=reason), False
         builder = builder.adding(guards=(TakeSlot(slot, limit),))
-    return move_steps.with_fields(permits.take(builder, request.cause, answer), reason=""), True
+    return move_steps.with_fields(permits.take(builder, request.cause, verdict), reason=""), True
 
 
 def request_of(builder: DecisionBuilder) -> Request:
-    """Once a co-located job has left, this one follows: the answer to that job covered them all."""
+    """Build the move's disruption request. A job follows a departed co-located job, whose permit covered the group."""
     move, migration = move_steps.current_move(builder), move_steps.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy == "overlap")
@@ -250,10 +252,10 @@ def request_of(builder: DecisionBuilder) -> Request:
 
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:
-    """Co-located jobs share one slot."""
+    """Return the job's move slot. Co-located jobs share a slot."""
     job, spec = builder.job, builder.job.spec
-    mates = {mate.ref for mate in group.mates(builder)}
-    grouped = any(slot.taken and slot.job in mates for slot in builder.view.slots)
+    colocated = {mate.ref for mate in group.mates(builder)}
+    grouped = any(slot.taken and slot.job in colocated for slot in builder.view.slots)
     exempt = grouped or move_steps.current_move(builder).source_node in builder.view.urgent
     exempt = exempt or group.have_left(builder, move_steps.current_move(builder))
     return MoveSlot(job.uid, job.ref, spec.bundle, spec.role, spec.pool, exempt)

@@ -1,4 +1,4 @@
-"""The record of a move in the status of its job: its phases, their deadlines, and its end."""
+"""Helpers for the move record in a job's status: its phases, their deadlines, and its outcome."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 
 STOP_MARGIN_SECONDS = 15.0
-"""Beyond the stop grace of a job, until its old instance is killed."""
+"""Time allowed beyond the job's stop grace period before its old instance is killed."""
 
 
 def current_move(builder: DecisionBuilder) -> Move:
@@ -28,11 +28,11 @@ def phase_of(builder: DecisionBuilder) -> MovePhase:
 
 def migration_of(builder: DecisionBuilder) -> Migration | None:
     name = current_move(builder).migration
-    return next((one for one in builder.view.migrations if one.name == name), None)
+    return next((migration for migration in builder.view.migrations if migration.name == name), None)
 
 
 def why_unwanted(builder: DecisionBuilder) -> str:
-    """Why the move is not wanted any more."""
+    """Return why the move should be aborted, or an empty string."""
     job, move, migration = builder.job, current_move(builder), migration_of(builder)
     if job.deleting:
         return "the job is being deleted"
@@ -42,18 +42,18 @@ def why_unwanted(builder: DecisionBuilder) -> str:
         return migration.spec.abort.reason
     abandoned = move.migration in builder.view.abandoned and not has_had_turn(move.phase)
     if abandoned or builder.status.node in builder.view.ending:
-        return f"the drain of {builder.status.node} is over"
+        return f"the drain of {builder.status.node} has ended"
     if not job.spec.active:
-        return "the job is stopped, and will not be started again"
+        return "the job was stopped and will not be restarted"
     if builder.status.phase in ("completed", "dropped"):
-        return f"the job has {'completed' if builder.status.phase == 'completed' else 'been given up'}"
+        return f"the job has {'completed' if builder.status.phase == 'completed' else 'failed'}"
     if run_fingerprint(job.spec) != (move.fingerprint or builder.status.run_fingerprint):
-        return "the job has a new spec, and starts anew"
+        return "the job is restarting with a new spec"
     return ""
 
 
 def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
-    """Change the move. The migration copies the reason, so a new one wakes it."""
+    """Update the move. The migration mirrors the reason, so it is enqueued when the reason changes."""
     before = current_move(builder)
     move = before.model_copy(update=fields)
     modified = builder.with_status(move=move)
