@@ -1,4 +1,4 @@
-"""Migration: reports the move that the job itself makes, phase by phase."""
+"""Reconciles a migration by mirroring the progress of the job's move, phase by phase."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from rmctl.store.db.transaction import Tx
 
 ALREADY_MOVING = "AlreadyMoving"
 WORDS: dict[MovePhase, str] = {
-    "pending": "waits for its turn",
-    "placing": "looks for a place",
-    "preparing": "prepares the new instance on {target}",
-    "startingTarget": "starts the new instance on {target}",
-    "awaitingTarget": "waits until the new instance on {target} can take over the output",
-    "cutover": "hands the output over from {source} to {target}",
-    "stoppingSource": "stops the old instance on {source}",
-    "done": "runs on {target}",
+    "pending": "is waiting for its turn",
+    "placing": "is looking for a target node",
+    "preparing": "is preparing the new instance on {target}",
+    "startingTarget": "is starting the new instance on {target}",
+    "awaitingTarget": "is waiting for the new instance on {target} to be ready to take over the output",
+    "cutover": "is handing over the output from {source} to {target}",
+    "stoppingSource": "is stopping the old instance on {source}",
+    "done": "is running on {target}",
     "aborted": "was aborted",
-    "lost": "has lost both instances, and starts anew",
+    "lost": "lost both instances and is restarting",
 }
 
 
@@ -43,7 +43,7 @@ def _migrations_of(tx: Tx, job: Job) -> list[Ref]:
 
 
 class MigrationController:
-    """Copies the state of the move from the row of the job, which alone decides on it."""
+    """Mirrors the move's state from the job's status. The job controller makes all decisions about the move."""
 
     kind = "migration"
     watches = (Watches(Job, _migrations_of, on=("removal",)),)
@@ -55,7 +55,7 @@ class MigrationController:
     def decide(self, resource: Migration, view: MigrationView, facts: Facts) -> Decision:
         if resource.status.over:
             return Decision(finalizers=())
-        status = _copied(resource, view.job, facts.now)
+        status = _mirror_status(resource, view.job, facts.now)
         return Decision(
             status.model_copy(update={"conditions": tuple(_conditions(resource, status))}),
             finalizers=() if status.over else None,
@@ -71,38 +71,44 @@ def _job_of(migration: Migration) -> Ref:
     return job_ref(migration.spec.job, migration.project)
 
 
-def _copied(migration: Migration, job: Job | None, now: float) -> MigrationStatus:
-    known = migration.status
+def _mirror_status(migration: Migration, job: Job | None, now: float) -> MigrationStatus:
+    previous = migration.status
     if job is None:
-        return _ended(known, "aborted", "the job was deleted", now)
+        return _ended(previous, "aborted", "the job was deleted", now)
     move = job.status.move
     if move is not None and move.migration == migration.name:
         last = job.status.last_exit
         evicted = last is not None and last.cause == "evicted" and last.at >= whole_milliseconds(migration.created_at)
-        return _of_move(known, job, move).model_copy(update={"evicted": evicted and move.phase == "aborted"})
+        return _of_move(previous, job, move).model_copy(update={"evicted": evicted and move.phase == "aborted"})
     if move is not None and migration.name in move.refused:
-        return _ended(known, "aborted", f"{ALREADY_MOVING}: migration/{move.migration} moves this job", now)
+        return _ended(
+            previous, "aborted", f"{ALREADY_MOVING}: migration/{move.migration} is already moving this job", now
+        )
     if migration.deleting:
-        return _ended(known, "aborted", "the migration was deleted", now)
-    return known if known.phases else known.model_copy(update={"phases": (PhaseTimes(name="pending", started_at=now),)})
+        return _ended(previous, "aborted", "the migration was deleted", now)
+    return (
+        previous
+        if previous.phases
+        else previous.model_copy(update={"phases": (PhaseTimes(name="pending", started_at=now),)})
+    )
 
 
-def _ended(known: MigrationStatus, phase: MovePhase, reason: str, now: float) -> MigrationStatus:
-    phases = (*known.phases[:-1], *(one.model_copy(update={"ended_at": now}) for one in known.phases[-1:]))
+def _ended(previous: MigrationStatus, phase: MovePhase, reason: str, now: float) -> MigrationStatus:
+    phases = (*previous.phases[:-1], *(times.model_copy(update={"ended_at": now}) for times in previous.phases[-1:]))
     ended = PhaseTimes(name=phase, started_at=now, ended_at=now)
-    return known.model_copy(
+    return previous.model_copy(
         update={"phase": phase, "phases": (*phases, ended), "outcome": phase, "reason": reason},
     )
 
 
-def _of_move(known: MigrationStatus, job: Job, move: Move) -> MigrationStatus:
+def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus:
     ends = (*(step.started_at for step in move.steps[1:]), move.steps[-1].started_at if move.over else None)
-    return known.model_copy(
+    return previous.model_copy(
         update={
             "phase": move.phase,
             "strategy": move.strategy,
             "source_node": move.source_node or None,
-            "source_key": known.source_key or job.status.instance_key,
+            "source_key": previous.source_key or job.status.instance_key,
             "target_node": move.target_node,
             "target_key": None if move.target is None else f"{job.spec.role}@{move.migration}",
             "phases": tuple(
@@ -117,33 +123,33 @@ def _of_move(known: MigrationStatus, job: Job, move: Move) -> MigrationStatus:
 
 def _conditions(migration: Migration, status: MigrationStatus) -> Iterator[Condition]:
     phase = status.phase
-    words = WORDS[phase].format(source=status.source_node, target=status.target_node)
-    message = f"{words}: {status.reason}" if status.over and status.reason else status.reason or words
+    description = WORDS[phase].format(source=status.source_node, target=status.target_node)
+    message = f"{description}: {status.reason}" if status.over and status.reason else status.reason or description
     yield condition("Ready", phase == "done", phase[0].upper() + phase[1:], message)
     if status.over:
-        yield condition("Abortable", False, "Finished", "the move is over")
+        yield condition("Abortable", False, "Finished", "the move has finished")
     elif status.strategy is not None and is_past_return(status.strategy, phase):
-        why = f"the old instance on {status.source_node} was ordered to stop, so the move goes to its end"
+        why = f"the old instance on {status.source_node} was told to stop, so the move must run to completion"
         yield condition("Abortable", False, "PastPointOfNoReturn", why)
     else:
-        yield condition("Abortable", True, "BeforePointOfNoReturn", "the old instance still serves")
+        yield condition("Abortable", True, "BeforePointOfNoReturn", "the old instance is still serving")
     if status.evicted:
         yield condition("Stalled", True, "Aborted", f"{message}; the job has left {status.source_node}")
     elif phase in ("aborted", "lost"):
-        again = f"`rmctl migrate {migration.spec.job}` tries again"
-        then = "the job stays where it was" if phase == "aborted" else "the job is placed anew by itself"
-        yield condition("Stalled", True, phase.capitalize(), f"{message}; {then}. {again}")
+        retry = f"Run `rmctl migrate {migration.spec.job}` to retry"
+        consequence = "the job stays on its node" if phase == "aborted" else "the job will be rescheduled automatically"
+        yield condition("Stalled", True, phase.capitalize(), f"{message}; {consequence}. {retry}")
 
 
 def _events(migration: Migration, status: MigrationStatus) -> Iterator[Event]:
-    """One event for each phase since the last pass."""
-    before = {(one.name, one.started_at) for one in migration.status.phases}
-    for one in status.phases:
-        if (one.name, one.started_at) in before or one.name in ("done", "aborted", "lost"):
+    """Yield one event for each phase entered since the last reconcile."""
+    before = {(times.name, times.started_at) for times in migration.status.phases}
+    for times in status.phases:
+        if (times.name, times.started_at) in before or times.name in ("done", "aborted", "lost"):
             continue
-        words = WORDS[one.name].format(source=status.source_node, target=status.target_node)
-        yield Event("MigrationPhase", f"{migration.spec.job} {words}", payload={"phase": one.name})
+        description = WORDS[times.name].format(source=status.source_node, target=status.target_node)
+        yield Event("MigrationPhase", f"{migration.spec.job} {description}", payload={"phase": times.name})
     if status.phase == "done":
-        yield Event("MigrationCompleted", f"{migration.spec.job} runs on {status.target_node}")
+        yield Event("MigrationCompleted", f"{migration.spec.job} is running on {status.target_node}")
     elif status.over:
         yield Event("MigrationAborted", f"{migration.spec.job}: {status.reason or status.phase}", "Warning")

@@ -67,8 +67,8 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def move_target(self) -> str | None:
-        """The ID of the new instance of a move that is under way."""
         """The ID of the active move's new instance."""
+        move = self.move_under_way
         return None if move is None else move.target
 
     @property

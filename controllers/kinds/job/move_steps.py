@@ -59,23 +59,23 @@ def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
     modified = builder.with_status(move=move)
     if move.reason == before.reason:
         return modified
-    return _wake_migration(modified)
+    return _enqueue_migration(modified)
 
 
 def enter(builder: DecisionBuilder, phase: MovePhase, *, extra_seconds: float = 0.0) -> DecisionBuilder:
-    """Begin a phase, and wake the migration, which copies it. `extra_seconds` extend the phase's time limit."""
+    """Enter a phase and enqueue the migration, which mirrors it. `extra_seconds` extends the phase's timeout."""
     steps = (*current_move(builder).steps, step_now(builder, phase, extra_seconds))
-    return _wake_migration(with_fields(builder, steps=steps))
+    return _enqueue_migration(with_fields(builder, steps=steps))
 
 
 def start_over(builder: DecisionBuilder) -> DecisionBuilder:
-    """Give up the target, which has not been started, and return to the first phase."""
+    """Abandon a target that has not been started, and return to the first phase."""
     steps = (step_now(builder, "pending"),)
     fields = {"target": None, "target_node": None, "gpu_index": None, "reservation": None, "ready": False}
-    return _wake_migration(with_fields(builder, steps=steps, reason="", **fields))
+    return _enqueue_migration(with_fields(builder, steps=steps, reason="", **fields))
 
 
-def _wake_migration(builder: DecisionBuilder) -> DecisionBuilder:
+def _enqueue_migration(builder: DecisionBuilder) -> DecisionBuilder:
     move = current_move(builder)
     return (
         builder
@@ -85,7 +85,7 @@ def _wake_migration(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuilder:
-    """End the move. A lost one also ends the wanted instance, which does not count against the restart limit."""
+    """End the move. A lost move also ends the desired instance, without counting against the restart limit."""
     outcome = _outcome(builder, phase, reason)
     builder = with_fields(enter(builder, phase), reason=reason).with_status(migration=None)
     if phase != "lost":
@@ -95,19 +95,19 @@ def end(builder: DecisionBuilder, phase: MovePhase, reason: str) -> DecisionBuil
 
 
 def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
-    """How the move ended, for the history of the job: from where to where, and who wanted it."""
+    """Describe the move's outcome for the job's events: its source, its target and who requested it."""
     move, migration = current_move(builder), migration_of(builder)
-    asked = f" ({migration.spec.reason})" if migration is not None and migration.spec.reason else ""
-    to = f" from {move.source_node} to {move.target_node}" if move.target_node else ""
-    why = f": {reason}" if reason else ""
-    by = "its update" if move.is_replacement else f"migration/{move.migration}"
+    request_reason = f" ({migration.spec.reason})" if migration is not None and migration.spec.reason else ""
+    route = f" from {move.source_node} to {move.target_node}" if move.target_node else ""
+    detail = f": {reason}" if reason else ""
+    initiator = "its update" if move.is_replacement else f"migration/{move.migration}"
     match phase:
         case "done":
-            return f"moved{to} by {by}{asked}{why}"
+            return f"moved{route} by {initiator}{request_reason}{detail}"
         case "lost":
-            return f"lost both instances in its move{to} by {by}{asked}{why}"
+            return f"lost both instances in its move{route} by {initiator}{request_reason}{detail}"
         case _:
-            return f"was not moved{to} by {by}{asked}{why}"
+            return f"was not moved{route} by {initiator}{request_reason}{detail}"
 
 
 def step_now(builder: DecisionBuilder, phase: MovePhase, extra_seconds: float = 0.0) -> MoveStep:
@@ -117,7 +117,7 @@ def step_now(builder: DecisionBuilder, phase: MovePhase, extra_seconds: float = 
 
 
 def _seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None:
-    """How long a phase may take."""
+    """Return the phase's timeout in seconds, or None if it has none."""
     pool = builder.view.pool
     limits = MigrationDeadlines() if pool is None else pool.spec.migration
     stopping = limits.stopping_source_ms
@@ -140,7 +140,7 @@ def _seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None:
 
 
 def has_waited_for_place(builder: DecisionBuilder) -> bool:
-    """Whether the present phase has lasted as long as the search for a place may."""
+    """Return True if the current phase has lasted at least as long as the `placing` timeout."""
     limit = _seconds(builder, "placing")
     return limit is not None and builder.now >= current_move(builder).steps[-1].started_at + limit
 

@@ -1,8 +1,8 @@
 """Moves a job to another node, for a migration or for an update with `overlap`.
 
-The job's own row records the move, and everything follows from it. `advance` is called at the start of each pass. It
-goes through the phases of `move_rules` as far as the facts allow. Once the source is ordered to stop, the target is the
-wanted instance of the job, and the rest of the pass treats it as such: it stops the other one, and reports this one.
+The move's entire state is stored in the job's status. `advance` runs at the start of each reconcile and steps through
+the phases in `move_rules` as far as it can. Once the source is told to stop, the target becomes the desired instance,
+and the remaining steps treat it as such: they stop the source and report on the target.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from rmctl.resources.records.machine import are_planned
 from rmctl.resources.values import changed
 
 TRY_AGAIN_SECONDS = 5.0
-"""How often a move that has not had its turn checks for a target, and on the one that it has."""
+"""How often a move that has not had its turn looks for a target, or rechecks its current one."""
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
-    """Begin, continue or close the move of a job."""
+    """Begin, continue or close the job's move."""
     return group.wake_after_step(_advance(builder))
 
 
@@ -54,28 +54,28 @@ def _advance(builder: DecisionBuilder) -> DecisionBuilder:
         builder = _close(builder)
         move = None
     if move is None:
-        migration = next((one for one in builder.view.migrations if not one.status.over), None)
+        migration = next((candidate for candidate in builder.view.migrations if not candidate.status.over), None)
         if migration is None:
             return builder
         builder = move_start.take_up(builder, migration)
-    if builder.move_under_way is not None:  # after that the next one may begin
+    if builder.move_under_way is not None:  # once this move is over, the next may begin
         builder = move_start.refuse_others(builder)
     builder = move_start.give_up_unusable_target(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
         builder = move_start.find_place(builder)
     if move_steps.phase_of(builder) in ("pending", "placing"):
         return builder
-    return _go_on(builder)
+    return _advance_phases(builder)
 
 
 def is_past_return(builder: DecisionBuilder) -> bool:
-    """Whether the old instance was ordered to stop, and the move has not ended."""
+    """Return True if the move is active and its old instance has been told to stop."""
     move = builder.move_under_way
     return move is not None and move_rules.is_past_return(move.strategy, move.phase)
 
 
 def is_between(builder: DecisionBuilder) -> bool:
-    """Whether the old instance stops or has ended, and the new one does not serve yet."""
+    """Return True if the old instance is stopping or has ended, and the new one is not serving yet."""
     move = builder.move_under_way
     if move is None or not is_past_return(builder):
         return False
@@ -83,22 +83,26 @@ def is_between(builder: DecisionBuilder) -> bool:
 
 
 def report_gap(builder: DecisionBuilder) -> DecisionBuilder:
-    """The state of a job between its two instances."""
+    """Report the status of a job that is between its old and new instances."""
     move = move_steps.current_move(builder)
     source = builder.states.get(move.source)
     if move.phase == "stoppingSource":
-        words = f"stops on {move.source_node}, then starts on {move.target_node}"
-        ready = condition("Ready", False, "Stopping", words)
+        message = f"is stopping on {move.source_node} and will then start on {move.target_node}"
+        ready = condition("Ready", False, "Stopping", message)
         if builder.view.node(move.source_node).silent and not isinstance(source, ENDED):
-            words = f"has to stop on {move.source_node}, which is silent, before it starts on {move.target_node}"
-            ready = condition("Ready", None, "NodeSilent", words)
+            message = (
+                f"must stop on {move.source_node}, which is not responding, before it can start on {move.target_node}"
+            )
+            ready = condition("Ready", None, "NodeSilent", message)
         return builder.with_status(phase="stopping").report(ready, placed_on=move.target_node)
-    ready = condition("Ready", False, "Starting", f"starts on {move.target_node}, moved from {move.source_node}")
+    ready = condition(
+        "Ready", False, "Starting", f"is starting on {move.target_node} after moving from {move.source_node}"
+    )
     return builder.with_status(phase="starting").report(ready, placed_on=move.target_node)
 
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
-    """The old instance, if it has not ended within its grace."""
+    """Return the old instance if it has outlived its grace period."""
     move = builder.move_under_way
     late = move is not None and move.phase == "stoppingSource" and move_steps.is_late(move, builder.now)
     return frozenset({move.source}) if move is not None and late else frozenset()
@@ -107,16 +111,20 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the move to the conditions, and reconcile again when its phase times out."""
     move = builder.status.move
-    if move is None or move.over:  # no migration enqueues the job after an update's move, so that it is closed
+    if move is None or move.over:  # an update's move has no migration to enqueue the job for cleanup
         unclosed = move is not None and move.is_replacement
         return builder.requeue_at(builder.now + TRY_AGAIN_SECONDS) if unclosed else builder
-    to = f" to {move.target_node}" if move.target_node else ""
-    waits = f": {move.reason}" if move.reason else ""
+    destination = f" to {move.target_node}" if move.target_node else ""
+    detail = f": {move.reason}" if move.reason else ""
     reason = "Interrupted" if move.source_node in builder.view.interrupted else "Migrating"
-    by = "its update" if move.is_replacement else f"migration/{move.migration}"
-    moving = condition("Moving", True, reason, f"moves{to}, phase {move.phase} of {by}{waits}")
-    ending = f"the old instance on {move.source_node} stops" if is_past_return(builder) else f"moves{to}"
-    conditions = [each if builder.outdated else _as_moving(each, ending) for each in builder.status.conditions]
+    initiator = "its update" if move.is_replacement else f"migration/{move.migration}"
+    moving = condition("Moving", True, reason, f"is moving{destination}, in phase {move.phase} of {initiator}{detail}")
+    progress = (
+        f"the old instance on {move.source_node} is stopping" if is_past_return(builder) else f"is moving{destination}"
+    )
+    conditions = [
+        existing if builder.outdated else _as_moving(existing, progress) for existing in builder.status.conditions
+    ]
     deadline = move.steps[-1].deadline
     return builder.with_status(conditions=(*conditions, moving)).requeue_at(
         None if move_rules.has_had_turn(move.phase) else builder.now + TRY_AGAIN_SECONDS,
@@ -124,24 +132,24 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     )
 
 
-def _as_moving(ready: Condition, words: str) -> Condition:
+def _as_moving(ready: Condition, progress: str) -> Condition:
     if (ready.type, ready.status, ready.reason) != ("Ready", "True", "Running"):
         return ready
-    return condition("Ready", True, "Moving", f"{ready.message}, and {words}")
+    return condition("Ready", True, "Moving", f"{ready.message}, and {progress}")
 
 
-def _go_on(builder: DecisionBuilder) -> DecisionBuilder:
-    """Go through the phases as far as possible, and order what the last one needs."""
+def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
+    """Advance through as many phases as possible, and issue the commands for the phase reached."""
     while True:
         move = move_steps.current_move(builder)
-        seen = _seen(builder, move)
+        seen = _observe_move(builder, move)
         phase, reason = move_rules.next_phase(move.strategy, move.phase, seen)
         if phase == move.phase:
-            return _with_orders(_with_delay(builder, move), move, seen)
+            return _issue_commands(_with_delay(builder, move), move, seen)
         if not move_rules.is_past_return(move.strategy, move.phase) and phase != "aborted":
             builder, may_enter = _pass_gates(builder, phase)
             if not may_enter:
-                return _with_orders(builder, move, seen)
+                return _issue_commands(builder, move, seen)
             if phase in ("stoppingSource", "done"):
                 builder = _switch(builder, move)
         if phase in ("aborted", "lost"):
@@ -151,7 +159,7 @@ def _go_on(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBuilder, bool]:
-    """Before it is interrupted, a job waits for the jobs that are co-located with it. It takes its turn last."""
+    """Wait for co-located jobs before a disruptive phase, and then for the move's turn."""
     move = move_steps.current_move(builder)
     if phase in ("cutover", "stoppingSource"):
         builder = move_steps.with_fields(builder, ready=True)
@@ -159,30 +167,30 @@ def _pass_gates(builder: DecisionBuilder, phase: MovePhase) -> tuple[DecisionBui
             return builder, False
     if move.phase == "preparing":
         return move_start.take_turn(builder)
-    if phase == "stoppingSource" and builder.status.disruption is None:  # the old instance became ready meanwhile
+    if phase == "stoppingSource" and builder.status.disruption is None:  # the old instance has since become ready
         builder = permits.override(builder, move_start.request_of(builder).cause)
     return builder, True
 
 
 def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
-    """Say why the target's node has not been sent its order yet, such as a missing secret."""
+    """Report why the start command has not reached the target node, such as a missing secret."""
     if move.phase not in ("preparing", "startingTarget"):
         return builder
     state = builder.states.get(move.target or "")
     delayed = isinstance(state, StartSent) and state.record.state == "pending"
     machine = builder.view.node(move.target_node or "").machine
     if machine:
-        return move_steps.with_fields(builder, reason=f"waits for {move.target_node}: {machine} is being started")
+        return move_steps.with_fields(builder, reason=f"is waiting for {move.target_node}: {machine} is starting")
     error = state.record.error if isinstance(state, StartSent) and delayed else None
     return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
 
 
 def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -> DecisionBuilder:
-    """End the move. An update is not tried again if its new instance has itself failed."""
+    """End a failed move. An update is not retried if the new instance itself failed."""
     move = move_steps.current_move(builder)
     target = builder.states.get(move.target or "")
     if seen.target == "over":
-        reason += _how_it_ended(target)
+        reason += _describe_target_failure(target)
     refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
     if isinstance(target, StartRefused) and refused:
         builder = builder.adding(events=(rejection_event(target.record),))
@@ -202,17 +210,17 @@ def _starts_of_target(builder: DecisionBuilder, move: Move) -> list[EffectRecord
     return [builder.view.effects[key] for key in keys if key in builder.view.effects]
 
 
-def _how_it_ended(target: InstanceState | None) -> str:
+def _describe_target_failure(target: InstanceState | None) -> str:
     match target:
         case StartRefused(record=record) if record.error:
-            return f": {record.target} refused it: {record.error}"
+            return f": {record.target} rejected the start: {record.error}"
         case Exited(row=row):
             return f": {messages.exit_and_cause(row)}"
         case _:
             return ""
 
 
-def _seen(builder: DecisionBuilder, move: Move) -> Seen:
+def _observe_move(builder: DecisionBuilder, move: Move) -> Seen:
     source = builder.states.get(move.source)
     pause = builder.view.effects.get(f"pause/{move.number}")
     follows = group.have_left(builder, move) and not builder.job.deleting
@@ -222,12 +230,15 @@ def _seen(builder: DecisionBuilder, move: Move) -> Seen:
         paused=pause is not None and pause.state == "applied",
         booting=_is_booting(builder, move),
         late=move_steps.is_late(move, builder.now),
-        abort=_refusal(builder, move) or ("" if follows else _why_not(builder, move)),
+        abort=_handover_rejection(builder, move) or ("" if follows else _abort_reason(builder, move)),
     )
 
 
 def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
-    """A target that this reconcile has chosen is in the fleet view, unless it is new, but not yet in `view.nodes`."""
+    """Return True if the target node is still booting.
+
+    A target chosen in this reconcile is not in `view.nodes` yet. It is in the fleet view, unless it is a new node.
+    """
     name = move.target_node or ""
     node = builder.view.fleet.node(name)
     awaited = bool(builder.launches_node or builder.view.node(name).machine) or (node is not None and not node.booted)
@@ -239,16 +250,16 @@ def _target_devices(builder: DecisionBuilder, move: Move) -> tuple[str, ...]:
     return next((tuple(booking.device for booking in claim.devices) for claim in claims), ())
 
 
-def _why_not(builder: DecisionBuilder, move: Move) -> str:
-    """Why the job stays where it is.
+def _abort_reason(builder: DecisionBuilder, move: Move) -> str:
+    """Return why the job must stay on its node, or an empty string.
 
     An overlapping move may still interrupt a co-located job, whose peers can have failed since the permit was taken.
     """
     reason = move_steps.why_unwanted(builder) or group.why_it_stays(builder, move.source_node)
     if reason or not builder.job.spec.co_locate_with or move.phase == "preparing":
         return reason
-    answer = permits.ask(builder, move_start.request_of(builder))
-    return explain(answer, "move") if isinstance(answer, Wait) else ""
+    verdict = permits.ask(builder, move_start.request_of(builder))
+    return explain(verdict, "move") if isinstance(verdict, Wait) else ""
 
 
 def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
@@ -288,33 +299,35 @@ def _progress_of(builder: DecisionBuilder, move: Move, row: Instance) -> TargetS
             return "ordered"
 
 
-def _refusal(builder: DecisionBuilder, move: Move) -> str:
-    """Why an agent refused to hand over the output."""
-    known = builder.view.effects
+def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
+    """Return the reason if an agent rejected the output handover, or an empty string."""
+    records = builder.view.effects
     for name in ("pause", "apply"):
-        record = known.get(f"{name}/{move.number}")
+        record = records.get(f"{name}/{move.number}")
         if record is not None and record.state == "rejected":
-            return record.error or f"the {name} was refused"
+            return record.error or f"the {name} command was rejected"
     return ""
 
 
-def _with_orders(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBuilder:
-    known = builder.view.effects
-    wanted = move_rules.orders(move.strategy, move.phase, seen, pause_ordered=f"pause/{move.number}" in known)
-    take_over = known.get(f"apply/{move.number}")
-    if "stop target" in wanted and take_over is not None and not (take_over.final or take_over.cancelled):
+def _issue_commands(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBuilder:
+    records = builder.view.effects
+    commands = move_rules.orders(move.strategy, move.phase, seen, pause_ordered=f"pause/{move.number}" in records)
+    take_over = records.get(f"apply/{move.number}")
+    if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
         # Otherwise it would reach a target whose node returns after the source has resumed its output.
         builder = builder.adding(cancel=(take_over.key,))
-    return builder.adding(effects=tuple(one for one in _effects(builder, move, wanted) if one.key not in known))
+    return builder.adding(
+        effects=tuple(effect for effect in _effects(builder, move, commands) if effect.key not in records)
+    )
 
 
-def _effects(builder: DecisionBuilder, move: Move, wanted: frozenset[move_rules.Order]) -> Iterator[Effect]:
-    """The effects of these orders. Stops are ordered by the rest of the pass: see `DecisionBuilder.kept_instances`."""
+def _effects(builder: DecisionBuilder, move: Move, commands: frozenset[move_rules.Order]) -> Iterator[Effect]:
+    """Yield the effects for these commands. Later steps issue the stops, for every instance that is not protected."""
     job = builder.job
     if move.target is not None and move.target_node is not None:
         target = instances.read(move.target)
         devices = _target_devices(builder, move)
-        if wanted & {"prepare", "start"} and not are_planned(devices):
+        if commands & {"prepare", "start"} and not are_planned(devices):
             start = effects.start(
                 job,
                 target,
@@ -325,22 +338,22 @@ def _effects(builder: DecisionBuilder, move: Move, wanted: frozenset[move_rules.
                 takes_over=move.strategy == "handover",
                 status=with_new_run(job, builder.status) if move.is_replacement else None,
             )
-            yield start if "start" in wanted else effects.prepare(start, target)
-        if "begin" in wanted:
+            yield start if "start" in commands else effects.prepare(start, target)
+        if "begin" in commands:
             yield effects.begin(job, target, move.target_node)
-        if "apply" in wanted:
+        if "apply" in commands:
             position = builder.view.effects[f"pause/{move.number}"].external_ref or ""
             yield effects.hand_over(job, "apply", move.target, move.target_node, move.number, position)
-    if "pause" in wanted and move.target is not None:
+    if "pause" in commands and move.target is not None:
         row = builder.view.instance(move.target)
         offer = "" if row is None or row.handover is None else row.handover
         yield effects.hand_over(job, "pause", move.source, move.source_node, move.number, offer)
-    if "resume" in wanted:
+    if "resume" in commands:
         yield effects.hand_over(job, "resume", move.source, move.source_node, move.number)
 
 
 def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
-    """From now on the target is the wanted instance."""
+    """Make the target the desired instance."""
     assert move.target is not None
     restarts = builder.status.restarts
     if move.is_replacement:
@@ -371,9 +384,9 @@ def _target_key(builder: DecisionBuilder, move: Move) -> str:
 
 
 def _is_settled(builder: DecisionBuilder, move: Move) -> bool:
-    """Whether every migration has copied its outcome, and nothing is left to stop or to resume."""
-    named = {move.migration, *move.refused}
-    if any(one.name in named and not one.status.over for one in builder.view.migrations):
+    """Return True if every migration has recorded its outcome, and nothing remains to stop or resume."""
+    names = {move.migration, *move.refused}
+    if any(migration.name in names and not migration.status.over for migration in builder.view.migrations):
         return False
     if move.phase == "done":
         target = _target_state(builder, move)

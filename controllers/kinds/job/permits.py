@@ -1,4 +1,4 @@
-"""The job's side of `may_disturb`: it takes a permit before it is disturbed, and returns it when it is ready again."""
+"""Disruption permits: a job acquires one before it is disrupted, and releases it once it is ready again."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 RECHECK_SECONDS = 30.0
-"""A waiting job is enqueued when a sibling changes, and asks again after this long in any case."""
+"""Fallback polling interval for a waiting job, which is normally enqueued when a sibling changes."""
 
 
 def acquire(builder: DecisionBuilder, request: Request) -> tuple[DecisionBuilder, bool]:
-    """Take the permit, or record what the request is waiting for. Returns whether the instance may be disturbed."""
-    answer = ask(builder, request)
-    if isinstance(answer, Wait):
-        return wait(builder, request.cause, answer), False
-    return take(builder, request.cause, answer), True
+    """Acquire the permit, or record what is blocking it. Return whether the instance may be disrupted."""
+    verdict = ask(builder, request)
+    if isinstance(verdict, Wait):
+        return wait(builder, request.cause, verdict), False
+    return take(builder, request.cause, verdict), True
 
 
 def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilder:
-    """Take the permit for a disruption that does not wait."""
+    """Acquire the permit unconditionally, for a disruption that cannot wait."""
     permit = builder.status.disruption
     is_held = permit is not None and (permit.cause, permit.instance) == (cause, builder.wanted)
     if is_held or instances.read(builder.wanted).stop_key in builder.view.effects:
@@ -35,35 +35,35 @@ def override(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBuilde
 
 
 def ask(builder: DecisionBuilder, request: Request) -> Go | Wait:
-    """Every request inherits the urgency of a drain of the job's node: a restart takes the job elsewhere too."""
+    """Evaluate a request. It inherits the urgency of any drain of the node, since a restart also moves the job."""
     drain = builder.view.drains.get(builder.status.node or "")
     if drain is not None:
         request = changed(request, urgency=max(request.urgency, disruption.urgency_of_drain(drain, builder.now)))
     return disruption.may_disturb(_as_observed(builder), builder.view.sibling_jobs, request, builder.view.budget)
 
 
-def wait(builder: DecisionBuilder, cause: DisruptionCause, answer: Wait) -> DecisionBuilder:
+def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
     drain = builder.view.drains.get(builder.status.node or "")
     hurries_at = None if drain is None else disruption.drain_hurries_at(drain)
-    waiting = builder.deferring(cause, answer.reason, disruption.explain(answer, cause))
+    waiting = builder.deferring(cause, verdict.reason, disruption.explain(verdict, cause))
     waiting = waiting.requeue_at(builder.now + RECHECK_SECONDS)
     return waiting.requeue_at(hurries_at) if hurries_at is not None and hurries_at > builder.now else waiting
 
 
-def take(builder: DecisionBuilder, cause: DisruptionCause, answer: Go) -> DecisionBuilder:
-    if not answer.needs_permit:
+def take(builder: DecisionBuilder, cause: DisruptionCause, verdict: Go) -> DecisionBuilder:
+    if not verdict.needs_permit:
         return builder
     deadline = builder.now + builder.view.budget.timeout_seconds
-    permit = Permit(cause=cause, since=builder.now, deadline=deadline, instance=builder.wanted, exempt=answer.exempt)
+    permit = Permit(cause=cause, since=builder.now, deadline=deadline, instance=builder.wanted, exempt=verdict.exempt)
     builder = builder.with_status(disruption=permit)
-    if not answer.leaves_none_ready or builder.job.spec.node_service:
+    if not verdict.leaves_none_ready or builder.job.spec.node_service:
         return builder
-    warning = f"{people(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job of its entry is ready"
+    warning = f"{people(builder.job.name)} is {disruption.ACTIVITY[cause]}, and no other job in its entry is ready"
     return builder.adding(events=(Event("LastReadyDisrupted", warning, "Warning"),))
 
 
 def is_ready(builder: DecisionBuilder) -> bool:
-    """Whether the wanted instance is ready, by its node's latest report. The status may not show that report yet."""
+    """Return True if the node's latest report shows the desired instance as ready. The status may lag behind."""
     state = builder.wanted_state
     if not isinstance(state, Running) or builder.view.node(state.row.node).silent:
         return False
@@ -71,7 +71,7 @@ def is_ready(builder: DecisionBuilder) -> bool:
 
 
 def _as_observed(builder: DecisionBuilder) -> Job:
-    """The job with a status that agrees with its node's latest report."""
+    """Return the job with its status updated from the node's latest report."""
     ready, started = is_ready(builder), may_have_started(builder.wanted_state)
     phase = "running" if ready else "starting" if started else "pending"
     status = updated(builder.status, phase=phase, kept=ready, instance_id=builder.wanted)
@@ -79,7 +79,7 @@ def _as_observed(builder: DecisionBuilder) -> Job:
 
 
 def settle(builder: DecisionBuilder) -> DecisionBuilder:
-    """Return a permit that is no longer needed, and enqueue the siblings that are waiting for this job."""
+    """Release a permit that is no longer needed, and enqueue the siblings that are waiting for this job."""
     permit = builder.status.disruption
     if permit is not None and _is_needed(builder, permit):
         builder = builder.requeue_at(permit.deadline if permit.deadline > builder.now else None)
@@ -88,7 +88,7 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
     waiting = [job for job in builder.view.sibling_jobs if job.status.deferred is not None]
     if not waiting or _availability(builder.job) == _availability(changed(builder.job, status=builder.status)):
         return builder
-    return builder.adding(wake=_next_in_line(waiting))
+    return builder.adding(wake=_queue_heads(waiting))
 
 
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
@@ -109,14 +109,14 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
 
 
 def _availability(job: Job) -> tuple[object, ...]:
-    """Everything in a job's status on which the answer to a sibling, or that sibling's turn, depends."""
+    """Return the status fields that determine whether and when a sibling gets its permit."""
     status = job.status
     waits_for = None if status.deferred is None else status.deferred.reason
     return status.disruption, disruption.is_serving(job), status.phase, status.observed_generation, waits_for
 
 
-def _next_in_line(waiting: list[Job]) -> tuple[Ref, ...]:
-    """The first of the jobs that would get the same answer. It enqueues the next one when it stops waiting."""
+def _queue_heads(waiting: list[Job]) -> tuple[Ref, ...]:
+    """Return the first job in each group of equivalent waiters. Each enqueues the next when it stops waiting."""
     heads: dict[tuple[object, ...], Ref] = {}
     for job in waiting:
         deferred, spec = job.status.deferred, job.spec

@@ -51,18 +51,18 @@ from rmctl.resources.records.machine import SKIPPED, are_planned
 from rmctl.resources.values import changed
 
 AGENTS_SECONDS = 1.0
-"""How often a job checks for agents after a start of the server."""
+"""How often a job checks for connected agents after a server start."""
 BROKEN_CHECK_SECONDS = 1.0
 RETRY_SECONDS = 30.0
-"""A job without a place is planned again this often even if nothing wakes it."""
+"""Retry interval for an unschedulable job that nothing else enqueues."""
 LONG_LINE = 1000
-"""If more jobs wait in a pool, each retries less often, so that together they retry as often as this many."""
+"""Above this backlog size, each job retries less often, so that the pool's total retry rate stays constant."""
 AFTER_RESERVATION_SECONDS = 1.0
-"""Head start of the jobs that waited for the capacity of a reservation, over the job that leaves it."""
+"""Head start that jobs waiting for a reservation's capacity get over the job that is leaving it."""
 PASSING = frozenset({"schedulable", "fits", "ports", "exclusive"})
-"""Filters that may keep a node later, without a change of the job."""
+"""Filters that a node may pass later without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
-"""How long a backup waits for the first plan of its primary if nothing wakes it."""
+"""How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
 
 
 class _Failure(NamedTuple):
@@ -72,15 +72,15 @@ class _Failure(NamedTuple):
     reason: str
     problem: str
     stuck: bool = False
-    """Neither time nor other jobs will help."""
+    """Neither waiting nor other jobs finishing will help."""
     rejection: str = ""
-    """Why the node that the job is pinned to does not take it."""
+    """Why the node that the job is pinned to rejects it."""
     needs_node: bool = False
-    """The pool has no nodes and launches none."""
+    """The pool has no nodes and cannot launch any."""
 
 
 def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
-    """Rest, wait for an older instance or another job, or find a place: the first that applies."""
+    """Reconcile a job without an instance: leave it idle, wait for an older instance or another job, or schedule it."""
     builder = with_last_exit(builder)
     resting = rest(builder)
     if resting is not None:
@@ -102,26 +102,26 @@ def reconcile_unplaced(builder: DecisionBuilder) -> DecisionBuilder:
         return _wait_for_primary(builder)
     if builder.status.data_node is not None and builder.status.data_node not in builder.view.nodes:
         return _wait_for_data(builder)
-    placed = _place(builder, pool)
+    placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
         return _wait_for_primary(builder.with_status(planned_at=builder.now).adding(wake=primaries))
     return placed
 
 
 def may_return(builder: DecisionBuilder, claim: Allocation) -> bool:
-    """Whether the instance on a lost node may still run and be of use.
+    """Return True if the instance on a lost node may still be running and worth keeping.
 
-    Not under `onDisconnect: stop`, which has ended it by then, and not on a node that a person gave up or whose
-    machine is being terminated.
+    That excludes `onDisconnect: stop`, which has stopped it by now, nodes that an operator has given up on, and
+    machines that are being terminated.
     """
     node = builder.view.node(claim.node)
     return builder.job.spec.on_disconnect == "replace" and not node.given_up and node.terminating_since is None
 
 
 def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim: Allocation) -> DecisionBuilder:
-    """Replace the instance on a lost node if there is another place; otherwise keep it, since the node may return.
+    """Replace the instance on a lost node if another node fits. Otherwise keep it, since the node may return.
 
-    `without_claim` is the builder as it is once that instance is given up.
+    `without_claim` is the builder after that instance has been abandoned.
     """
     unplaced = reconcile_unplaced(without_claim)
     if not unplaced.no_place:
@@ -140,8 +140,8 @@ def move_or_wait(builder: DecisionBuilder, without_claim: DecisionBuilder, claim
 
 
 def _wait_for_bundle(builder: DecisionBuilder, breaking: Job) -> DecisionBuilder:
-    """Lasts until the bundle sets `placingStopped`, or the essential job recovers after all."""
-    message = f"is not placed: the failure of {display_name(breaking)} breaks {builder.job.belongs_to}"
+    """Wait until the bundle sets `placingStopped`, or the essential job recovers."""
+    message = f"will not be scheduled: the failure of {display_name(breaking)} broke {builder.job.belongs_to}"
     ready = condition("Ready", False, "Broken", message)
     return _pending(builder).report(ready, next_pass=builder.now + BROKEN_CHECK_SECONDS)
 
@@ -154,9 +154,7 @@ def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _wait_for_agents(builder: DecisionBuilder) -> DecisionBuilder:
-    ready = condition(
-        "Ready", False, "Starting", "waits for the agents to connect to the server, which has just started"
-    )
+    ready = condition("Ready", False, "Starting", "is waiting for agents to connect after a server start")
     return _pending(builder).report(ready, next_pass=builder.now + AGENTS_SECONDS)
 
 
@@ -165,18 +163,18 @@ def _left_reservation(builder: DecisionBuilder) -> bool:
 
 
 def _let_waiting_jobs_go_first(builder: DecisionBuilder) -> DecisionBuilder:
-    message = "waits for a place: it has left its reservation; jobs already waiting are placed first"
+    message = "is waiting for a node: it left its reservation, and jobs that were already waiting go first"
     ready = condition("Ready", False, "Starting", message)
     return _pending(builder).report(ready, next_pass=builder.now + AFTER_RESERVATION_SECONDS)
 
 
 def _primary_goes_first(builder: DecisionBuilder) -> bool:
-    """Whether this is the first plan of a backup that must keep away from a primary without a plan."""
+    """Return True on a backup's first placement attempt if it must avoid a primary that has not had one yet."""
     return not builder.status.plans and any(primary.untried for primary in _primaries_to_avoid(builder))
 
 
 def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
-    """The capacity that a backup has found may be new to its pending primaries, so it yields to them once.
+    """Return the pending primaries that a backup yields to once, since the capacity it found may be new to them.
 
     A primary does not avoid its backup, and would otherwise be scheduled next to it.
     """
@@ -188,7 +186,7 @@ def _primaries_to_retry(builder: DecisionBuilder) -> tuple[Ref, ...]:
 
 
 def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
-    """Only for a backup that has never run."""
+    """Return the primaries that the job must avoid. Applies only to a backup that has never run."""
     spec = builder.job.spec
     if spec.role != "backup" or builder.status.ever_ran:
         return []
@@ -198,12 +196,12 @@ def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
 
 
 def _wait_for_primary(builder: DecisionBuilder) -> DecisionBuilder:
-    ready = condition("Ready", False, "Starting", "waits for the primary copy to be placed first")
+    ready = condition("Ready", False, "Starting", "is waiting for the primary replica to be scheduled")
     return _pending(builder).report(ready, next_pass=builder.now + AFTER_PRIMARY_SECONDS)
 
 
-def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
-    """Plan on the fleet view less the capacity that this decision would release."""
+def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
+    """Schedule the job, treating the capacity that this decision releases as free."""
     if builder.facts.conflicts:
         problem = after_lost_races(builder.facts.conflicts, list(builder.facts.excluded.values())[-1])
         return _pending(builder).report(_no_fit(problem), unschedulable=("NoFit", problem), next_pass=builder.now)
@@ -227,27 +225,27 @@ def _place(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         payload["replay"] = {**_replay_inputs(builder), "without": without, "excluded": excluded}
         payload["replay"] |= {} if assignment.request.pin is None else {"pin": assignment.request.pin}
         payload["replay"] |= {"closedTiers": provisioner.closed} if provisioner.closed else {}
-        if not isinstance(answer := assignment.plan.answer, Unschedulable):
+        if not isinstance(result := assignment.plan.answer, Unschedulable):
             failure = None
         elif _is_over_limit(builder, request, fleet, unlimited.policy):
-            failure = _Failure(answer.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
+            failure = _Failure(result.code, "ProvisionedTooOften", hourly_limit(builder.job, status, pool, builder.now))
         else:
-            more = own_ports(request, fleet) + own_reservations(request, fleet, policy)
+            notes = own_ports(request, fleet) + own_reservations(request, fleet, policy)
             rejection = _pin_rejection(request, fleet, policy)
-            problem = _why_bound(request, rejection) or _lacks_engines(builder, fleet, policy)
+            problem = _describe_pin(request, rejection) or _lacks_engines(builder, fleet, policy)
             failure = _Failure(
-                answer.code,
+                result.code,
                 "SpendCeiling" if _is_too_expensive(request, fleet, policy) else "NoFit",
-                problem or f"{payload['sentence']}{more}{no_machines(request, fleet, policy)}",
+                problem or f"{payload['sentence']}{notes}{no_machines(request, fleet, policy)}",
                 _needs_program(builder, request, fleet, unlimited.policy),
                 rejection,
-                answer.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
+                result.code == NO_CAPACITY and not (assignment.plan.nodes or any(t.elastic for t in policy.tiers)),
             )
     return _placed(builder, assignment, payload) if failure is None else _not_placed(builder, payload, failure)
 
 
 def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView, unlimited: PoolPolicy) -> bool:
-    """Whether only `machinesPerJobPerHour` keeps an instance from being launched."""
+    """Return True if `machinesPerJobPerHour` is the only thing that prevents a launch."""
     pool = builder.view.pool
     if pool is None or not hourly_limit(builder.job, builder.status, pool, builder.now):
         return False
@@ -255,51 +253,53 @@ def _is_over_limit(builder: DecisionBuilder, request: Request, fleet: FleetView,
 
 
 def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder:
-    """The node with the volumes of the job was deleted: a person decides whether to begin with empty ones."""
-    way_out = f"`rmctl restart {messages.display_name(builder.job)}` starts it with empty volumes"
-    lost = f"its data was on {builder.status.data_node}, which does not exist any more; {way_out}"
-    return _pending(builder).report(condition("Ready", False, "DataLost", lost), stalled=("DataLost", lost))
+    """Wait for an operator to allow empty volumes, after the node that held the job's volumes was deleted."""
+    remedy = f"run `rmctl restart {messages.display_name(builder.job)}` to start it with empty volumes"
+    message = f"its data was on {builder.status.data_node}, which no longer exists; {remedy}"
+    return _pending(builder).report(condition("Ready", False, "DataLost", message), stalled=("DataLost", message))
 
 
 def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
-    """Begin with empty volumes if a person has given up the node with the data."""
+    """Start with empty volumes if an operator has given up on the node that held the data."""
     node = builder.status.data_node
     if node is None or not builder.view.node(node).given_up:
         return builder
-    event = Event("JobUpdated", f"begins with empty volumes: its data was on {node}, which was given up", "Warning")
+    event = Event(
+        "JobUpdated", f"is starting with empty volumes: its data was on {node}, which was abandoned", "Warning"
+    )
     return builder.with_status(data_node=None).adding(events=(event,))
 
 
 def _pin_rejection(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
-    """Empty unless the job is pinned to a node that exists."""
+    """Return why the job's pinned node rejects it, or an empty string if it is not pinned to an existing node."""
     if request.pin is None or fleet.node(request.pin) is None:
         return ""
     rejections = plan(request, fleet, policy).rejections
-    return next((rejection.text for rejection in rejections if rejection.node == request.pin), "has no place for it")
+    return next((rejection.text for rejection in rejections if rejection.node == request.pin), "cannot fit it")
 
 
-def _why_bound(request: Request, rejection: str) -> str:
+def _describe_pin(request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
-    return f"is bound to {request.pin}, " + (f"which {rejection}" if rejection else "and there is no such node")
+    return f"is pinned to {request.pin}, which {rejection or 'does not exist'}"
 
 
 def _lacks_engines(builder: DecisionBuilder, fleet: FleetView, policy: PoolPolicy) -> str:
-    """What to do if the job has an image, and none of the nodes runs containers; else empty.
+    """Suggest a fix if the job has an image but no node can run containers. Otherwise return an empty string.
 
-    An elastic tier gives its own reason.
+    Pools with an elastic tier are skipped, because the tier reports its own reason.
     """
     if builder.job.spec.image is None or any(tier.elastic for tier in policy.tiers):
         return ""
     nodes = fleet.index(builder.job.spec.pool).members.values()
     if not nodes or any(node.label(driver_label(CONTAINER)) is not None for node in nodes):
         return ""
-    way_out = "install Docker or Podman on one, and enable its socket"
-    return f"no node runs containers ({counted(len(nodes), 'node')}): {way_out}"
+    remedy = "install Docker or Podman on a node and enable its socket"
+    return f"no node can run containers ({counted(len(nodes), 'node')}): {remedy}"
 
 
 def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Whether a machine would be ordered if the pool could spend more."""
+    """Return True if an instance would be launched but for the pool's spending limit."""
     budgets = policy.budgets if policy.provisioning else ()
     return bool(budgets) and not isinstance(
         place(request, fleet, policy.with_budget(budgets[-1])).answer, Unschedulable
@@ -307,18 +307,18 @@ def _is_too_expensive(request: Request, fleet: FleetView, policy: PoolPolicy) ->
 
 
 def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView, policy: PoolPolicy) -> bool:
-    """Whether only nodes without the job's program could run it: neither time nor other jobs will change that."""
+    """Return True if the job fits only on nodes that lack its program, which waiting will not change."""
     refused = {refusal.node for refusal in known_refusals(builder.status, builder.now)}
     if not refused or builder.view.unheard:
         return False
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
-    answer = plan(changed(request, excluded=excluded), fleet, policy)
-    fits = not isinstance(answer.answer, Unschedulable)
-    return fits and not any(rejection.filter in PASSING for rejection in answer.rejections)
+    result = plan(changed(request, excluded=excluded), fleet, policy)
+    fits = not isinstance(result.answer, Unschedulable)
+    return fits and not any(rejection.filter in PASSING for rejection in result.rejections)
 
 
 def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
-    """Everything that `controllers/planning/replay.py` needs, beside the logs, to make this decision again."""
+    """Return what `controllers/planning/replay.py` needs, besides the logs, to reproduce this decision."""
     settings = builder.view.scheduling.to_document()
     recorded = builder.status.model_dump(mode="json", include=RECORDED_FIELDS)
     return {
@@ -327,7 +327,11 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
         **builder.facts.seen,
         **({"scheduling": settings} if settings else {}),
         **({"unheard": len(builder.view.unheard)} if builder.view.unheard else {}),
-        **({"soldOut": [one.__dict__ for one in builder.view.supply.sold_out]} if builder.view.supply.sold_out else {}),
+        **(
+            {"soldOut": [entry.__dict__ for entry in builder.view.supply.sold_out]}
+            if builder.view.supply.sold_out
+            else {}
+        ),
         **({"spent": builder.view.supply.spent} if builder.view.supply.spent else {}),
         **current_catalogs.replay_inputs(builder.view.supply.catalogs),
         "status": {name: value for name, value in recorded.items() if value != []},
@@ -335,17 +339,17 @@ def _replay_inputs(builder: DecisionBuilder) -> dict[str, object]:
 
 
 def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[str, object]) -> DecisionBuilder:
-    """Claim the capacity and order the start, in one decision."""
-    answer, request, builder = assignment.placed, assignment.request, launches.record(builder, assignment)
-    assert answer is not None
+    """Allocate the capacity and issue the start command in one decision."""
+    placement, request, builder = assignment.placed, assignment.request, launches.record(builder, assignment)
+    assert placement is not None
     job, status = builder.job, builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
     restarts = status.restarts
     if status.owes_restart:
         restarts = restarts.model_copy(update={"at": (*restarts.at, builder.now)})
-    node = builder.view.fleet.node(answer.node)
-    awaited = are_planned(atom.id for atom in answer.devices)
-    event = placement_event(answer, payload)
+    node = builder.view.fleet.node(placement.node)
+    awaits_devices = are_planned(device.id for device in placement.devices)
+    event = placement_event(placement, payload)
     placed = builder.releasing_claims().with_status(
         restarts=restarts,
         owes_restart=False,
@@ -354,23 +358,23 @@ def _placed(builder: DecisionBuilder, assignment: Assignment, payload: Mapping[s
         planned_at=None,
         plans=0,
         next_node=None,
-        node=answer.node,
-        tier=answer.tier,
+        node=placement.node,
+        tier=placement.tier,
         zone=None if node is None else node.zone or None,
         instance_id=str(instance),
         instance_key=job.spec.role,
-        devices=() if awaited else tuple(atom.id for atom in answer.devices),
-        reservation=reservation_of(answer),
-        gpu_index=None if awaited else gpu_index(answer),
+        devices=() if awaits_devices else tuple(device.id for device in placement.devices),
+        reservation=reservation_of(placement),
+        gpu_index=None if awaits_devices else gpu_index(placement),
         **NO_EXCLUSION,
     )
-    claim = Reserve(claim_for(builder, answer, str(instance)), request.labels)
-    placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_wake(builder))
-    return running.order_start(placed, answer.node, [atom.id for atom in answer.devices], status, cite=event)
+    claim = Reserve(claim_for(builder, placement, str(instance)), request.labels)
+    placed = placed.adding(claims=(claim,), events=(event,), wake=_jobs_to_enqueue(builder))
+    return running.order_start(placed, placement.node, [device.id for device in placement.devices], status, cite=event)
 
 
 def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure: _Failure) -> DecisionBuilder:
-    """Wait for capacity. A node that refused the start is avoided for one plan only: it may be the only one."""
+    """Wait for capacity. A node that rejected the start is avoided only once, since it may be the only node."""
     code, reason, problem, stuck, rejection, needs_node = failure
     avoided_once = builder.status.excluded_cause == "refused" and builder.status.excluded_node is not None
     recorded = builder.status.planned_at == builder.now
@@ -382,10 +386,10 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     )
     event = None
     if not recorded:
-        event = Event("PlacementFailed", "noProgram" if stuck else code, "Warning", payload)
-        waiting = waiting.adding(events=(event,), wake=_jobs_to_wake(builder, only_untried=True))
+        event = Event("PlacementFailed", NO_NODE_CAN_START if stuck else PLACEMENT_FAILURES[code], "Warning", payload)
+        waiting = waiting.adding(events=(event,), wake=_jobs_to_enqueue(builder, only_untried=True))
     refusals = known_refusals(builder.status, builder.now)
-    lacking = messages.missing_program(builder.job, refusals) if stuck else ""
+    start_problem = messages.missing_program(builder.job, refusals) if stuck else ""
     cause = messages.cause_of(refusals)
     if stuck:
         waiting = waiting.blocked_by(cause, messages.describe_refusals(refusals))
@@ -394,9 +398,9 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
     elif needs_node:
         waiting = waiting.blocked_by("NoNodes", problem)
     return waiting.report(
-        condition("Ready", False, cause, f"cannot start: {lacking}") if stuck else _no_fit(problem),
+        condition("Ready", False, cause, f"cannot start: {start_problem}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
-        stalled=(cause, lacking) if stuck else None,
+        stalled=(cause, start_problem) if stuck else None,
         next_pass=builder.now + SPACING_SECONDS[0] if avoided_once else _next_plan_at(builder),
         no_place=True,
         cite=event,
@@ -404,7 +408,7 @@ def _not_placed(builder: DecisionBuilder, payload: Mapping[str, object], failure
 
 
 def _next_plan_at(builder: DecisionBuilder) -> float:
-    """Nothing enqueues a job when a skipped tier reopens. A long queue is planned often enough without that."""
+    """Return when to retry. Nothing enqueues a job when a skipped tier reopens; a large backlog retries anyway."""
     view = builder.view
     times = [builder.now + retry_seconds(view.waiting_jobs)]
     if view.waiting_jobs <= LONG_LINE:
@@ -416,17 +420,17 @@ def retry_seconds(waiting_jobs: int) -> float:
     return RETRY_SECONDS * max(1.0, waiting_jobs / LONG_LINE)
 
 
-def _jobs_to_wake(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:
-    """Jobs that waited for this one: the rest of its co-located group, and the backups of a primary.
+def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) -> tuple[Ref, ...]:
+    """Return the jobs waiting for this job: the rest of its co-located group and, for a primary, the backups.
 
-    `only_untried` leaves out those that have had a plan: a failed plan changes nothing for them.
+    `only_untried` excludes jobs that already had a placement attempt, since a failure changes nothing for them.
     """
     spec = builder.job.spec
     refs = []
     for other in builder.view.siblings:
-        theirs = other.mate.spec
-        grouped = theirs.role == spec.role and theirs.job_name in spec.co_locate_with
-        backup = spec.role == "primary" and theirs.role == "backup"
+        other_spec = other.mate.spec
+        grouped = other_spec.role == spec.role and other_spec.job_name in spec.co_locate_with
+        backup = spec.role == "primary" and other_spec.role == "backup"
         if other.waits and (grouped or backup) and (other.untried or not only_untried):
             refs.append(other.ref)
     return tuple(refs)
@@ -442,4 +446,4 @@ def _pending(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _no_fit(problem: str) -> Condition:
-    return condition("Ready", False, "NoFit", f"waits for a place: {problem}")
+    return condition("Ready", False, "NoFit", f"is waiting for a node: {problem}")

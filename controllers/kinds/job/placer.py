@@ -1,4 +1,4 @@
-"""A job's request to the placer, and the claim and event that follow from the answer."""
+"""Builds a job's placement request, and the allocation and event for the result."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from rmctl.resources.records.event import Event
 RECORDED_FIELDS = {"excluded_node", "excluded_cause", "excluded_reason", "ever_ran", "refusals", "launches"}
 """The status fields that are recorded with a scheduling decision, so that it can be replayed."""
 REFUSED_RETRY_SECONDS = 300.0
-"""A node without the job's program is tried again after this long, if no other node has a place."""
+"""Delay before retrying a node that lacks the job's program, if no other node fits."""
 
 
 def placement_request(
@@ -32,9 +32,9 @@ def placement_request(
     *,
     now: float | None = None,
 ) -> Request:
-    """`fleet` is the view less the claims that this job would release.
+    """Build the placement request. `fleet` excludes the allocations that this job would release.
 
-    `lost_races` are nodes whose capacity another job took during this reconcile, with the reason.
+    `lost_races` maps the nodes whose capacity another job took during this reconcile to the reason.
     """
     avoided = (
         {} if status.excluded_node is None else {status.excluded_node: status.excluded_reason or messages.RECOVERING}
@@ -56,53 +56,53 @@ def placement_request(
 
 
 def _second_chances(status: JobStatus, view: JobView, refusals: Sequence[Refusal], now: float | None) -> frozenset[str]:
-    """The excluded nodes that are used after all if no other node fits.
+    """Return the excluded nodes that may still be used if no other node fits.
 
-    The node on which the job has failed comes first. So does an instance that was launched for the job and refused it
-    for a transient reason, since the next one would be no different.
+    The node on which the job failed takes priority. So does an instance that was launched for the job and rejected it
+    for a transient reason, since another instance would be no different.
     """
     avoided = frozenset(() if status.excluded_node is None else (status.excluded_node,))
     refused = {refusal.node for refusal in refusals}
-    again = avoided if status.excluded_cause == "failed" else frozenset()
-    if status.plans or not again:
-        again |= view.unheard - refused
+    fallbacks = avoided if status.excluded_cause == "failed" else frozenset()
+    if status.plans or not fallbacks:
+        fallbacks |= view.unheard - refused
     if now is not None and status.plans:
         # More retries would keep a cloud instance from ever becoming idle.
         retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
-        again |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
+        fallbacks |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
     if status.excluded_cause == "refused":
-        again |= (avoided & {launch.node for launch in status.launches}) - refused
-    return again
+        fallbacks |= (avoided & {launch.node for launch in status.launches}) - refused
+    return fallbacks
 
 
 def _data_of_group(job: Job, view: JobView) -> str | None:
-    """The node with the volumes of a job that must be on the same node."""
-    group = (one for one in view.siblings if one.mate.spec.role == job.spec.role)
-    named = (one.data_node for one in group if one.mate.spec.job_name in job.spec.co_locate_with)
-    return next((node for node in named if node is not None), None)
+    """Return the node that holds a co-located job's volumes, if any."""
+    group = (sibling for sibling in view.siblings if sibling.mate.spec.role == job.spec.role)
+    data_nodes = (sibling.data_node for sibling in group if sibling.mate.spec.job_name in job.spec.co_locate_with)
+    return next((node for node in data_nodes if node is not None), None)
 
 
-def placement_event(answer: Placed, payload: Mapping[str, object]) -> Event:
+def placement_event(placed: Placed, payload: Mapping[str, object]) -> Event:
     nodes = payload["nodes"]
     assert isinstance(nodes, int)
-    reservation = "" if answer.inside is None else f", in its reservation {answer.inside.name}"
-    among = ", a new machine" if payload["outcome"] == "provision" else f" of {counted(nodes, 'node')}"
-    message = f"{answer.node}{among}, tier {answer.tier}{reservation}"
+    reservation = "" if placed.inside is None else f", in reservation {placed.inside.name}"
+    origin = "a new instance" if payload["outcome"] == "provision" else f"out of {counted(nodes, 'node')}"
+    message = f"assigned to {placed.node} ({origin}), tier {placed.tier}{reservation}"
     return Event("PlacementDecision", message, payload=payload)
 
 
-def gpu_index(answer: Placed) -> int | None:
-    """The position of the first GPU among those of its node."""
-    return next((atom.position for atom in answer.devices if atom.kind == GPU), None)
+def gpu_index(placed: Placed) -> int | None:
+    """Return the first assigned GPU's index on its node."""
+    return next((device.position for device in placed.devices if device.kind == GPU), None)
 
 
-def reservation_of(answer: Placed) -> TakenFrom | None:
-    inside = answer.inside
+def reservation_of(placed: Placed) -> TakenFrom | None:
+    inside = placed.inside
     return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
 
 
-def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Allocation:
-    job, spec, inside = builder.job, builder.job.spec, answer.inside
+def claim_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
+    job, spec, inside = builder.job, builder.job.spec, placed.inside
     amounts = placement_requests.amounts_of(spec)
     return Allocation(
         id=instance,
@@ -110,14 +110,14 @@ def claim_for(builder: DecisionBuilder, answer: Placed, instance: str) -> Alloca
         owner=job.ref,
         instance=instance,
         pool=spec.pool,
-        node=answer.node,
+        node=placed.node,
         capacity_milli=amounts.capacity_milli,
         cores=amounts.cores,
         memory_mib=amounts.memory_mib,
         ports=spec.requirements.host_ports,
         exclusive=placement_requests.exclusive(spec, [sibling.mate for sibling in builder.view.siblings]),
-        devices=tuple(Booking(atom.id, atom.units) for atom in answer.devices),
-        starts_at=builder.now if answer.devices or inside else None,
+        devices=tuple(Booking(device.id, device.units) for device in placed.devices),
+        starts_at=builder.now if placed.devices or inside else None,
         ends_at=None if inside is None else inside.end,
         inside=None if inside is None else inside.reservation,
         tenant=None if inside is None else inside.tenant,

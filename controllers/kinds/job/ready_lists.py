@@ -1,7 +1,7 @@
-"""Keeps the ready lists of a running instance current, and records in the status which addresses it may be using.
+"""Keeps a running instance's ready lists up to date, and records which addresses the instance may be using.
 
-A list write repeats the files that the instance already has, with other addresses. So it needs no permit, leaves the
-job Ready, and also reaches an instance whose update or reload is deferred. `delisting` is the other side.
+A list write resends the instance's existing files with different addresses. It therefore needs no permit, leaves the
+job Ready, and is sent even while an update or reload is deferred. See `delisting` for the listed job's side.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 WRITE = "WriteFiles"
 KEY_PREFIX = "lists/"
 FIELD = "readyLists"
-"""In the request of a start or a write: the addresses in each ready list, by entry."""
+"""The field of a start or write request that holds each ready list's addresses, keyed by entry."""
 
 
 def follow(builder: DecisionBuilder) -> DecisionBuilder:
-    """Write changed lists beside the wanted instance once it has been ready, and signal it."""
+    """Write changed lists to the desired instance and signal it, provided that it has become ready."""
     if not builder.status.ready_lists and not any(file.ready for file in builder.job.spec.files.values()):
         return builder
     state = builder.wanted_state
@@ -38,7 +38,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def request_fields(spec: JobSpec) -> Document:
-    """The part of a start or a write that holds the job's ready lists. Empty for a job without any."""
+    """Return the request fields that carry the job's ready lists, or an empty dict if it has none."""
     entries = sorted({file.each for file in spec.files.values() if file.ready and file.each is not None})
     return {FIELD: {entry: _current(spec, entry) for entry in entries}} if entries else {}
 
@@ -60,7 +60,7 @@ def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
 
 
 def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
-    """The writes that may have reached the instance, newest first, down to the write or start that certainly has."""
+    """Return the writes that may have reached the instance, newest first, back to the last confirmed write or start."""
     sent: list[EffectRecord] = []
     for write in writes_to(builder, builder.wanted):
         if write.state == "applied":
@@ -72,7 +72,7 @@ def _possibly_in_use(builder: DecisionBuilder) -> list[EffectRecord]:
 
 
 def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBuilder:
-    """One write is in progress at a time, and a generation's lists are sent once."""
+    """Send changed lists. Only one write is in flight at a time, and each generation's lists are sent once."""
     job, base = builder.job, sent[-1]
     lists = {entry: _current(job.spec, entry) or old for entry, old in base.request.get(FIELD, {}).items()}
     if not lists or all(record.request.get(FIELD) == lists for record in sent):
@@ -81,8 +81,8 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
         return builder
     instance, request = instances.read(builder.wanted), base.request
     key = f"{KEY_PREFIX}{instance.generation}/{instance.attempt}/{job.generation}"
-    kept = ("project", "job", "jobUid", "instance", "values", "each", "runTime")
-    repeated = {name: request[name] for name in kept if name in request} | {
+    copied_fields = ("project", "job", "jobUid", "instance", "values", "each", "runTime")
+    repeated = {name: request[name] for name in copied_fields if name in request} | {
         "files": request.get("spec", request)["files"],
         "signal": request["spec"]["reloadSignal"] if "spec" in request else request["signal"],
     }
@@ -99,7 +99,7 @@ def _report_error(builder: DecisionBuilder, latest: EffectRecord) -> DecisionBui
 
 
 def _record(builder: DecisionBuilder, requests: Iterable[Document]) -> DecisionBuilder:
-    """Store the addresses in these requests, and enqueue the jobs whose addresses have gone: they may be waiting."""
+    """Store these requests' addresses, and enqueue the jobs that were delisted, since they may be waiting to stop."""
     lists: dict[str, tuple[Place, ...]] = {}
     for request in requests:
         for entry, places in request.get(FIELD, {}).items():
@@ -107,7 +107,7 @@ def _record(builder: DecisionBuilder, requests: Iterable[Document]) -> DecisionB
     before = builder.status.ready_lists
     if lists == before:
         return builder
-    gone = (place for entry, places in before.items() for place in places if place not in lists.get(entry, ()))
-    keys = (job_key(place.job) for place in gone)
+    removed = (place for entry, places in before.items() for place in places if place not in lists.get(entry, ()))
+    keys = (job_key(place.job) for place in removed)
     refs = (Ref("job", key.wire, builder.job.project) for key in keys if key is not None)
     return builder.with_status(ready_lists=lists).adding(wake=tuple(ref for ref in refs if ref != builder.job.ref))

@@ -1,4 +1,4 @@
-"""What follows the end of a job's instance: the job completes, restarts, or fails for good."""
+"""Restart policy: decides whether a job completes, restarts or fails permanently when its instance ends."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
 
 SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
-"""Between an exit and the next start, by failures in a row; the last one repeats."""
+"""Restart delays, indexed by consecutive failures. The last value repeats."""
 STEADY_SECONDS = 600.0
-"""An instance that ran this long resets the failures in a row."""
+"""An instance that runs this long resets the consecutive failure count."""
 DEFAULT_RESTART_LIMIT = 6
 MOST_REFUSALS = 20
 NO_EXCLUSION = dict.fromkeys(("excluded_node", "excluded_cause", "excluded_reason"))
 Counter = Literal["failed", "lost", "reclaimed", "moved"]
-"""A total in `status.restarts`."""
+"""The name of a counter in `status.restarts`."""
 
 
 class Rule(NamedTuple):
-    """How the ends with one cause are handled."""
+    """The recovery policy for one exit cause."""
 
     counter: Counter | None = None
     limited: bool = False
@@ -68,7 +68,7 @@ RULES: dict[ExitCause, Rule] = {
 
 
 class End(NamedTuple):
-    """The end of the wanted instance. `summary` describes it in events and verdicts."""
+    """How the desired instance ended. `summary` is used in events and verdicts."""
 
     exit: LastExit
     summary: str
@@ -76,16 +76,16 @@ class End(NamedTuple):
 
 @dataclass(frozen=True)
 class Recovery:
-    """The status of the job after its instance has ended, and the events to record."""
+    """The job's status after its instance has ended, and the events to record."""
 
     status: JobStatus
     events: tuple[Event, ...] = ()
     refused_by: str | None = None
-    """The node that refused the start: its own pass counts refusals."""
+    """The node that rejected the start. It is enqueued so that it can count rejections."""
 
 
 def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
-    """Complete the job, schedule its next attempt, or mark it as failed. The cause is judged before the exit code."""
+    """Complete the job, schedule its next attempt, or mark it as failed. The cause overrides the exit code."""
     last, rule = end.exit, RULES[end.exit.cause]
     if (last.cause, last.code) == ("exited", 0) and (job.spec.restart_on == "failure" or job.spec.schedule is not None):
         completed = updated(_without_streaks(status), last_exit=last, phase="completed", next_start_at=None)
@@ -93,7 +93,7 @@ def after_end(job: Job, status: JobStatus, end: End, pool: Pool | None, now: flo
     status = updated(
         _with_streaks(status, last), last_exit=last, attempt=status.next_attempt, phase="pending", next_start_at=None
     )
-    recovery = _restart_or_give_up(job, status, end, pool, now)
+    recovery = _restart_or_fail(job, status, end, pool, now)
     status = recovery.status
     if rule is FAILURE:  # the first restart avoids the node on which the job failed
         avoid = status.phase == "backoff" and status.consecutive_failures == 1
@@ -108,7 +108,7 @@ def reported_end(row: Instance) -> End:
 
 
 def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, reason: str, now: float) -> End:
-    """An end that the server has decided on or concluded. It has no exit status."""
+    """Build an exit that the server caused or inferred, which has no exit status."""
     last = LastExit(
         at=now,
         ran_seconds=0.0 if status.started_at is None else max(now - status.started_at, 0.0),
@@ -122,7 +122,7 @@ def unreported_end(job: Job, status: JobStatus, node: str, cause: ExitCause, rea
 
 
 def _with_streaks(status: JobStatus, last: LastExit) -> JobStatus:
-    """Count the failures, or the internal errors, in a row."""
+    """Update the counts of consecutive failures and consecutive internal errors."""
     before = _without_streaks(status) if last.ran_seconds >= STEADY_SECONDS else status
     if last.cause == "internalError":
         return updated(status, consecutive_internal_errors=before.consecutive_internal_errors + 1)
@@ -135,7 +135,7 @@ def _without_streaks(status: JobStatus) -> JobStatus:
 
 
 def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, machine_image: str = "") -> Recovery:
-    """The agent refused the start. Final if the spec is invalid, else tried elsewhere; not counted as a restart.
+    """Handle a rejected start: fail the job if its spec is invalid, or retry elsewhere without counting a restart.
 
     `machine_image` is set if the node is a new cloud instance.
     """
@@ -144,7 +144,7 @@ def after_refusal(job: Job, status: JobStatus, start: EffectRecord, now: float, 
         return Recovery(status)
     reason, event = start.error or start.code or "no reason given", rejection_event(start)
     if start.code == INVALID_SPEC:
-        recovery = _give_up(job, status, Verdict(reason="InvalidSpec", message=reason))
+        recovery = _mark_failed(job, status, Verdict(reason="InvalidSpec", message=reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
     status = updated(
         status,
@@ -163,9 +163,9 @@ def rejection_event(start: EffectRecord) -> Event:
 
 
 def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_image: str) -> JobStatus:
-    """Remember the refusal of a start if the node lacks something that the job needs.
+    """Record a rejected start if the node lacks something that the job needs.
 
-    A missing container engine shows in the node's labels. It is remembered only to rule out a new instance's image.
+    A missing container engine already shows in the node's labels, so it is recorded only to rule out a machine image.
     """
     if start.code not in LACKING and not (start.code == NO_RUNTIME and machine_image):
         return status
@@ -182,41 +182,41 @@ def with_refusal(status: JobStatus, start: EffectRecord, now: float, machine_ima
     return updated(status, refusals=(*others, latest)[-MOST_REFUSALS:])
 
 
-def _restart_or_give_up(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
+def _restart_or_fail(job: Job, status: JobStatus, end: End, pool: Pool | None, now: float) -> Recovery:
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
     spec, rule = job.spec, RULES[end.exit.cause]
-    spared = rule.spares_services and not spec.runs_to_completion
-    if spec.requirements.on_runtime_failure == "drop" and spec.active and not spared:
-        return _give_up(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
+    is_exempt = rule.spares_services and not spec.runs_to_completion
+    if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
+        return _mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
-        status = _counted(status, rule.counter)
+        status = _increment(status, rule.counter)
     if not spec.active or spec.placing_stopped or not (rule.limited or rule.backoff):
         return Recovery(status)
     if not rule.limited:
-        due = now + _spacing(status.consecutive_internal_errors)
+        due = now + _backoff_seconds(status.consecutive_internal_errors)
         return Recovery(updated(status, phase="backoff", next_start_at=due))
     allowed = restart_limit(spec, pool) or 0
     restarts = recent_restarts(status, now)
     if len(restarts) >= allowed and not spec.node_service:
-        return _give_up(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
-    spacing = _spacing(status.consecutive_failures)
+        return _mark_failed(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
+    spacing = _backoff_seconds(status.consecutive_failures)
     due = now + spacing
     if not rule.backoff and not status.consecutive_failures:  # wait only if it was restarted shortly before
         due = max([now, *(at + spacing for at in restarts)])
     return Recovery(updated(status, phase="backoff", owes_restart=True, next_start_at=due))
 
 
-def _spacing(in_a_row: int) -> float:
-    return SPACING_SECONDS[min(max(in_a_row, 1), len(SPACING_SECONDS)) - 1]
+def _backoff_seconds(consecutive_failures: int) -> float:
+    return SPACING_SECONDS[min(max(consecutive_failures, 1), len(SPACING_SECONDS)) - 1]
 
 
-def _counted(status: JobStatus, counter: Counter) -> JobStatus:
+def _increment(status: JobStatus, counter: Counter) -> JobStatus:
     counts = status.restarts
     return updated(status, restarts=counts.model_copy(update={counter: getattr(counts, counter) + 1}))
 
 
-def _give_up(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
-    """An essential job past its restart limit breaks its bundle, which reports that; otherwise the job is dropped."""
+def _mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
+    """Mark the job as failed. If an essential job hit its restart limit, the bundle emits the event instead."""
     dropped = updated(
         status,
         phase="dropped",
@@ -232,9 +232,9 @@ def _give_up(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
 
 
 def restart_limit(spec: JobSpec, pool: Pool | None) -> int | None:
-    """Restarts allowed within an hour: the job's own number, its policy's, the pool's, 6.
+    """Return the restarts allowed per hour, from the job, its failure policy, the pool or the default, in that order.
 
-    None: never restarted, or, for a node service, always.
+    None means that the job is never restarted or, for a node service, that it always is.
     """
     requirements = spec.requirements
     if requirements.on_runtime_failure == "drop" or spec.node_service:
@@ -248,14 +248,14 @@ def restart_limit(spec: JobSpec, pool: Pool | None) -> int | None:
 
 
 def recent_restarts(status: JobStatus, now: float) -> tuple[float, ...]:
-    """Unix seconds of the restarts within the last hour, oldest first."""
+    """Return the Unix times of the restarts in the last hour, oldest first."""
     return tuple(at for at in status.restarts.at if now - at <= HOUR)
 
 
 def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float) -> JobStatus:
-    """Restarts from before a change of the clock count from then on, so that none expires early.
+    """Adjust timestamps after a system clock change. Earlier restarts are dated to the change, so none expires early.
 
-    A start that an earlier clock has put far ahead is due after the longest delay.
+    A start that the old clock put far in the future is capped at the maximum backoff.
     """
     if clock_set_at is None:
         return status
@@ -266,13 +266,13 @@ def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float
 
 
 def known_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
-    """The recent refusals, and the older ones that still rule out a machine image."""
+    """Return the recent rejections, plus older ones that still rule out a machine image."""
     known = (*status.recent_refusals(now), *image_refusals(status, now))
     return tuple(refusal for refusal in status.refusals if refusal in known)
 
 
 def with_new_run(job: Job, status: JobStatus) -> JobStatus:
-    """The status once the job's current spec has taken over. Nothing that happened to the old one counts."""
+    """Return the status for a run of the job's current spec, with the old spec's failure history cleared."""
     return updated(
         without_failures(job, status),
         run_fingerprint=run_fingerprint(job.spec),

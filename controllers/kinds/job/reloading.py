@@ -1,4 +1,4 @@
-"""Changed files of a running job: written beside it, and followed by the signal that makes it read them."""
+"""Reloads a running job's configuration: writes its changed files, then sends its reload signal."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from rmctl.resources.records.event import Event
 
 NOTHING: Document = {}
 FILLED = ""
-"""In `contents`, the key of the values for references."""
-WRITING = "the new ones are being written"
+"""The key under which `contents` stores the substitution values."""
+WRITING = "the new files are being written"
 SETTLE_SECONDS = 2.0
 """A job has survived a reload if it is still ready this long after the signal."""
 REPORT_SECONDS = 1.0
-"""The time that an agent gets to report a failed probe."""
+"""Time allowed for an agent to report a failed probe."""
 
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Write the changed files of a ready instance, and signal it.
 
-    One write is in progress at a time, so that an older text never replaces a newer one. New addresses in otherwise
-    unchanged files need no permit, because jobs that list each other would wait for each other.
+    Only one write is in flight at a time, so that old contents never overwrite new ones. Address-only changes need no
+    permit, because jobs that list each other would otherwise deadlock.
     """
     job, spec, state, deferred = builder.job, builder.job.spec, builder.wanted_state, builder.status.deferred
     if spec.reload_signal is None or not spec.active or (deferred is not None and deferred.cause != "move"):
@@ -38,8 +38,8 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     instance, files = instances.read(builder.wanted), contents(spec.files, effects.filled_values(spec))
     writes = _writes(builder, instance)
     latest = writes[0] if writes else None
-    if latest is not None and _is_about(latest, job, files):
-        return _follow(builder, latest)
+    if latest is not None and _writes_current_files(latest, job, files):
+        return _track_write(builder, latest)
     if latest is not None and not latest.final:
         waiting = builder.deferring("reload", "Reloading", "an earlier change is being written")
         return waiting.adding(cancel=() if latest.cancelled else (latest.key,))
@@ -56,12 +56,12 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.adding(effects=(write,)).deferring("reload", "Reloading", WRITING)
 
 
-def _is_about(write: EffectRecord, job: Job, files: Document) -> bool:
-    """Whether it writes the present files. One that was cancelled in favour of others does not count any more."""
+def _writes_current_files(write: EffectRecord, job: Job, files: Document) -> bool:
+    """Return True if the write carries the current files. A cancelled, superseded write does not count."""
     return write.generation == job.generation or (write.code != CANCELLED and _files_in(write) == files)
 
 
-def _follow(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
+def _track_write(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
     """Report the progress of the write, and hold the permit until the job has survived its signal."""
     if write.state == "rejected":
         return builder.deferring("reload", "FilesRefused", messages.files_refused(builder.job, write.error))
@@ -69,48 +69,50 @@ def _follow(builder: DecisionBuilder, write: EffectRecord) -> DecisionBuilder:
         return builder.deferring("reload", "Reloading", write.error or WRITING)
     signal = f"SIG{write.request['signal']}"
     if write.generation > builder.status.files_generation:
-        event = Event("FilesWritten", f"has its changed files, and got {signal} on {write.target}")
+        event = Event("FilesWritten", f"received its updated files and {signal} on {write.target}")
         builder = builder.with_status(files_generation=write.generation).adding(events=(event,))
     permit = builder.status.disruption
     settles_at = (write.completed_at or write.created_at) + _settle_seconds(builder.job.spec)
     if permit is None or permit.cause != "reload" or builder.now >= settles_at:
         return builder
-    return builder.deferring("reload", "Reloading", f"it has to stay ready after {signal}").requeue_at(settles_at)
+    return builder.deferring("reload", "Reloading", f"checking that it stays ready after {signal}").requeue_at(
+        settles_at
+    )
 
 
 def _settle_seconds(spec: JobSpec) -> float:
-    """Long enough for the readiness probe to notice a failure."""
+    """Return a delay that is long enough for the readiness probe to detect a failure."""
     probe = spec.readiness
     return max(SETTLE_SECONDS, 0.0 if probe is None else probe.period_seconds * probe.failures + REPORT_SECONDS)
 
 
 def contents(files: Mapping[str, JobFile], filled: Document = NOTHING) -> Document:
-    """Equal for two jobs whose files have the same content. `filled` are the values for references in them."""
+    """Return a value for comparing file contents. `filled` holds the values substituted into the files."""
     return {path: file.content for path, file in files.items()} | ({FILLED: filled} if filled else {})
 
 
 def changed_files(old: JobSpec, new: JobSpec) -> tuple[str, ...]:
-    """The paths of the files that differ, and of those that only one of them has."""
+    """Return the paths of the files that were changed, added or removed."""
     before, after = contents(old.files), contents(new.files)
     return tuple(path for path in {**before, **after} if before.get(path) != after.get(path))
 
 
-def _files_in(request_of: EffectRecord) -> Document:
-    """The contents in a start or in a write."""
-    request = request_of.request
+def _files_in(record: EffectRecord) -> Document:
+    """Return the file contents in a start or write request."""
+    request = record.request
     files: Document = request.get("spec", request).get("files", {})
     filled: Document = {name: request[name] for name in ("values", "each") if name in request}
     return contents({path: JobFile.model_validate(file) for path, file in files.items()}, filled)
 
 
 def _writes(builder: DecisionBuilder, instance: InstanceId) -> list[EffectRecord]:
-    """The writes to a running instance, the newest first."""
-    found = [one for key, one in builder.view.effects.items() if key.startswith(instance.files_key)]
-    return sorted(found, key=lambda one: one.generation, reverse=True)
+    """Return the writes to a running instance, newest first."""
+    writes = [record for key, record in builder.view.effects.items() if key.startswith(instance.files_key)]
+    return sorted(writes, key=lambda write: write.generation, reverse=True)
 
 
 def _last_sent(builder: DecisionBuilder, instance: InstanceId) -> tuple[Document, bool]:
-    """The files that were last sent to the instance, and whether it certainly has them: a write may fail halfway."""
+    """Return the files last sent to the instance, and whether it is known to have them. A write can fail midway."""
     for write in ready_lists.writes_to(builder, str(instance)):
         if write.state == "applied" or (write.attempts and not ready_lists.is_list_write(write)):
             return _files_in(write), write.state == "applied"

@@ -1,4 +1,4 @@
-"""Jobs that have no instance and are not to be placed now: finished, dormant, scheduled for later, or backing off."""
+"""Handles jobs that need no node right now: finished, dormant, scheduled for later, or backing off."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ from rmctl.resources.kinds.job import Verdict
 
 
 def rest(builder: DecisionBuilder) -> DecisionBuilder | None:
-    """The decision for a job that is not to be placed now; None if it needs a node."""
-    resting = builder.releasing_claims().without_instance().with_status(waiting_since=None)
+    """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
+    idle = builder.releasing_claims().without_instance().with_status(waiting_since=None)
     spec, status = builder.job.spec, builder.status
     if (verdict := status.verdict) is not None:
-        return _dropped(resting, verdict)
+        return _failed(idle, verdict)
     if status.phase == "completed":
-        return _completed(resting)
+        return _completed(idle)
     if not spec.active:
-        return _dormant(resting)
+        return _dormant(idle)
     if spec.placing_stopped:
-        return _bundle_broken(resting)
-    between_runs = None if spec.schedule is None else clock.resting(resting)
+        return _bundle_broken(idle)
+    between_runs = None if spec.schedule is None else clock.resting(idle)
     if between_runs is not None:
         return between_runs
     start = clock.start_time(spec, status)
     if start is not None:
         lead_seconds = 0.0 if builder.view.pool is None else builder.view.pool.spec.lead_seconds
         if builder.now < start - lead_seconds:
-            return _scheduled(resting, start, lead_seconds)
+            return _scheduled(idle, start, lead_seconds)
     if status.next_start_at is not None and status.next_start_at > builder.now:
         return _back_off(builder, status.next_start_at)
     return None
 
 
-def _dropped(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
-    ready = condition("Ready", False, "Dropped", f"is given up: {verdict.message}")
+def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
+    ready = condition("Ready", False, "Dropped", f"has failed and will not be restarted: {verdict.message}")
     stalled = (verdict.reason, fix_and_restart(verdict.message, builder.job.belongs_to))
     return builder.blocked_by("Dropped", verdict.message).with_status(phase="dropped").report(ready, stalled=stalled)
 
@@ -55,7 +55,7 @@ def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
     bundle = builder.job.belongs_to
-    message = f"is not placed: {bundle} is broken. `rmctl why {bundle}` names the cause"
+    message = f"will not be scheduled: {bundle} is broken. Run `rmctl why {bundle}` for details"
     pending = builder.with_status(phase="pending", next_start_at=None, owes_restart=False)
     return pending.report(condition("Ready", False, "Broken", message))
 
@@ -66,18 +66,20 @@ def _scheduled(builder: DecisionBuilder, start: float, lead_seconds: float) -> D
 
 
 def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
-    """Keep the last instance's claim for the next start, unless its node is silent, is drained or refused the start."""
+    """Hold the allocation for the next start, unless its node is unresponsive, draining or rejected the start."""
     refused = builder.status.excluded_cause == "refused"
-    left = {c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_drained(builder, c.node)}
-    kept = [claim for claim in builder.ended_claims if not refused and claim.node not in left]
-    released = tuple(Release(claim.id) for claim in builder.ended_claims if claim not in kept)
-    node = kept[0].node if kept else None
+    unusable_nodes = {
+        c.node for c in builder.ended_claims if builder.view.node(c.node).silent or is_drained(builder, c.node)
+    }
+    retained = [claim for claim in builder.ended_claims if not refused and claim.node not in unusable_nodes]
+    released = tuple(Release(claim.id) for claim in builder.ended_claims if claim not in retained)
+    node = retained[0].node if retained else None
     waiting = builder.adding(claims=released).without_instance()
     looping = builder.status.consecutive_failures > 1
     reason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     state, cause = messages.waiting_for_start(builder.job, builder.status)
     waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
-    placed_on = None if node is None else f"{node}, capacity kept for the next start"
+    placed_on = None if node is None else f"{node}, capacity held for the next start"
     return waiting.with_status(phase="backoff", node=node, waiting_since=None).report(
         ready, placed_on=placed_on, next_pass=start
     )

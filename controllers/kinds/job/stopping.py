@@ -1,4 +1,4 @@
-"""Instances that are not wanted: ordered to stop, waited for, and only then released."""
+"""Stops obsolete instances, waits for them to exit, and only then releases their capacity."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 DISCONNECTED_CHECK_SECONDS = 30.0
-"""How often a job checks an instance without a claim on a disconnected node: changes of that node do not wake it."""
+"""Polling interval for an instance without an allocation on a disconnected node, which does not enqueue the job."""
 EVICTION_CHECK_SECONDS = 1.0
-"""How often an evicted job checks whether its node has disconnected, or its time to stop is up."""
-UNFENCED = "it was started before onDisconnect became stop, so its node does not stop it"
+"""How often an evicted job checks whether its node has disconnected or its grace period has expired."""
+UNFENCED = "it was started before onDisconnect was set to stop, so its node will not stop it"
 
 
 class LiveInstance(NamedTuple):
@@ -49,10 +49,10 @@ class LiveInstance(NamedTuple):
 
 
 def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> DecisionBuilder:
-    """Stop the instances that are not kept, and cancel the starts that no agent may have seen.
+    """Stop the obsolete instances, and cancel starts that may not have reached an agent.
 
-    Instances in `kill` were ordered to stop before, and get no more time. Those in `status.pendingStops` have yet to
-    leave the ready lists of other jobs.
+    Instances in `kill` were already told to stop and get no further grace period. Those in `status.pendingStops` are
+    skipped until they have left other jobs' ready lists.
     """
     keep = builder.kept_instances | {stop.instance for stop in builder.status.pending_stops}
     view = builder.view
@@ -75,7 +75,7 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
 
 
 def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> Iterator[Effect]:
-    """One stop for each instance, another after a delay if the agent refused it, and one without grace to `kill` it."""
+    """Send one stop per instance. Retry after a delay if it was rejected, and resend without grace to `kill`."""
     key = instances.read(instance)
     sent = [r for r in builder.view.effects.values() if r.key == key.stop_key or r.key.startswith(f"{key.stop_key}/")]
     refused = [record for record in sent if record.state == "rejected"]
@@ -89,7 +89,7 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
-    """Keys of stops that no agent will answer, and for which a deletion would wait."""
+    """Return the keys of stops that no agent will acknowledge, which would otherwise block deletion."""
     view = builder.view
     lost = {instance for instance, state in builder.states.items() if isinstance(state, NodeLost)}
     lost |= {row.id for row in unwanted_instances(view) if _is_given_up(builder, row)}
@@ -98,13 +98,13 @@ def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
 
 
 def unwanted_instances(view: JobView) -> list[Instance]:
-    """Live instances without a claim: older ones on a node that was lost and came back."""
+    """Return live instances without an allocation, such as old instances on a lost node that came back."""
     claimed = {claim.instance for claim in view.allocations}
     return [row for row in view.instances if row.alive and row.id not in claimed]
 
 
 def live_claims(builder: DecisionBuilder) -> list[LiveInstance]:
-    """Instances that hold capacity and may be alive."""
+    """Return the instances that hold capacity and may be alive."""
     return [
         LiveInstance(claim.instance, claim.node)
         for claim in builder.view.allocations
@@ -113,10 +113,10 @@ def live_claims(builder: DecisionBuilder) -> list[LiveInstance]:
 
 
 def blocking_instances(builder: DecisionBuilder) -> list[LiveInstance]:
-    """Older instances that must end before another one starts.
+    """Return the older instances that must end before a new one starts.
 
-    Two instances may run at once only while a node is cut off, and only under `onDisconnect: replace`. The job's
-    present rule decides, not the one under which the older instance was given up.
+    Two instances may run concurrently only while a node is partitioned, and only with `onDisconnect: replace`. The
+    job's current policy applies, not the policy under which the older instance was abandoned.
     """
     view = builder.view
     older = [LiveInstance(row.id, row.node) for row in unwanted_instances(view)]
@@ -127,14 +127,14 @@ def blocking_instances(builder: DecisionBuilder) -> list[LiveInstance]:
 
 
 def wait_for_stop(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
-    """Report the first of the older instances that are stopping. The next one starts once all have ended."""
+    """Report the first older instance that is still stopping. The next instance starts once all have ended."""
     instance, node = live[0]
     builder = builder.releasing_claims().with_status(phase="stopping", node=node, instance_id=instance)
     if builder.view.node(node).silent:
         ready = condition("Ready", None, "NodeSilent", f"is stopping on {node}{_silent_node(builder, live[0])}")
     else:
-        then = ", then restarts" if builder.job.spec.active else ""
-        ready = condition("Ready", False, "Stopping", f"stops on {node}{then}")
+        restart_note = " and will then restart" if builder.job.spec.active else ""
+        ready = condition("Ready", False, "Stopping", f"is stopping on {node}{restart_note}")
     return builder.report(ready, placed_on=node, next_pass=_next_check(builder, live))
 
 
@@ -143,13 +143,13 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
     view = builder.view
     ended = tuple(c for c in view.allocations if isinstance(builder.states[c.instance], (*ENDED, NotStarted)))
     holders = live_claims(builder)
-    left = [LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_given_up(builder, row)]
-    live = holders + left
+    unallocated = [LiveInstance(row.id, row.node) for row in unwanted_instances(view) if not _is_given_up(builder, row)]
+    live = holders + unallocated
     builder = changed(builder, ended_claims=ended).releasing_claims()
     if not live:
         return _deleted(builder)
     node = live[0].node
-    progress = f"stops on {node}"
+    progress = f"stopping on {node}"
     if view.node(node).silent:
         progress += _silent_node(builder, live[0])
         builder = builder.blocked_by("Deleting", progress)
@@ -161,7 +161,7 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     finalizers, volume_node = builder.job.finalizers, builder.job.volume_node
-    if volume_node is not None:  # its volumes may have kept an idle instance
+    if volume_node is not None:  # its volumes may have kept an idle cloud instance from being terminated
         builder = builder.adding(wake=(Ref("node", volume_node),))
     builder = builder.without_instance().with_status(phase="stopping", next_start_at=None)
     if INSTANCE_FINALIZER in finalizers:
@@ -171,33 +171,33 @@ def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def silent_condition(builder: DecisionBuilder, instance: str, node: str, verb: str) -> Condition | None:
-    """Ready of a job on a silent or lost node: Unknown. None if the node is heard."""
+    """Return Ready=Unknown for a job on an unresponsive or lost node, or None if the node is responding."""
     if not builder.view.node(node).silent:
         return None
     return condition("Ready", None, "NodeSilent", f"{verb} {node}, which {describe_silence(builder, instance, node)}")
 
 
 def describe_silence(builder: DecisionBuilder, instance: str, node: str) -> str:
-    """The state of a silent or lost node, as a clause that follows its name."""
+    """Describe an unresponsive or lost node, as a clause that follows its name."""
     state = builder.view.node(node)
     if not state.lost:
-        return f"has been silent since {utc_time(state.silent_since or builder.now)}"
+        return f"has not responded since {utc_time(state.silent_since or builder.now)}"
     unfenced = f"; {UNFENCED}" if _unfenced(builder, instance) else ""
-    return f"is lost{unfenced}; waits for its return, or for {give_up_node(node)}"
+    return f"is lost{unfenced}; waiting for it to return, or for {give_up_node(node)}"
 
 
 def _silent_node(builder: DecisionBuilder, live: LiveInstance) -> str:
-    """The end of a message on an instance that has to stop on a node that does not answer: what it waits for."""
+    """Return a message suffix that says what a stop on an unresponsive node is waiting for."""
     command = give_up_node(live.node)
     if builder.view.node(live.node).lost:
         return f", which {describe_silence(builder, *live)}"
     if builder.job.spec.on_disconnect == "hold" or _unfenced(builder, live.instance):
-        return f", which is silent; waits for its return, or for {command}"
-    return f", which is silent; waits until the node counts as lost, or for {command}"
+        return f", which is not responding; waiting for it to return, or for {command}"
+    return f", which is not responding; waiting until it is declared lost, or for {command}"
 
 
 def _unfenced(builder: DecisionBuilder, instance: str) -> bool:
-    """Whether the job's rule is `stop` and the instance was started under another one."""
+    """Return True if `onDisconnect` is `stop`, but the instance was started under a different policy."""
     return builder.job.spec.on_disconnect == "stop" and not fenced(start_of(builder.view, instance))
 
 
@@ -207,7 +207,7 @@ def _is_given_up(builder: DecisionBuilder, row: Instance) -> bool:
 
 
 def _next_check(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> float | None:
-    """When to repeat a refused stop, or to count an unreported start as missing; in unix seconds."""
+    """Return the Unix time at which to retry a rejected stop, or to treat an unreported start as missing."""
     view = builder.view
     due: list[float | None] = []
     released = {claim.allocation_id for claim in builder.claims if isinstance(claim, Release)}

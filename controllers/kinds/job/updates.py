@@ -1,7 +1,7 @@
-"""Takes a job from its running instance to one with its new spec.
+"""Replaces a job's running instance when its spec changes.
 
-The old instance keeps running until the new one could start and `may_disturb` agrees, so that a slow registry, a wrong
-tag, a missing secret or a request that fits nowhere interrupts nothing.
+The old instance keeps running until the new one can start and `may_disturb` allows it. A slow registry, a wrong tag, a
+missing secret or an unschedulable request therefore causes no downtime.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from rmctl.resources.records.images import short_reference
 from rmctl.resources.values import changed
 
 REFUSED = "PULL_REFUSED"
-"""The code of a pull that fails until somebody acts."""
+"""The error code of a pull that keeps failing until an operator intervenes."""
 STALLED: tuple[DeferralReason, ...] = ("NoImage", "FilesRefused", "ReplacementFailed")
-"""Reasons for which an operator has to act."""
+"""Deferral reasons that need operator action."""
 RETRY_SECONDS = 30.0
 SECRET_RETRY_SECONDS = 5.0
 READY_REASON: dict[DeferralReason, str] = {"Pulling": "Starting", "Moving": "Stopping"}
@@ -46,9 +46,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     if not builder.outdated:
         return builder
     request, node = _request(builder), None
-    answer = permits.ask(builder, request)
-    if isinstance(answer, Wait) and answer.reason == "RunningToCompletion":
-        return permits.wait(builder, request.cause, answer)
+    verdict = permits.ask(builder, request)
+    if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
+        return permits.wait(builder, request.cause, verdict)
     if _has_instance_to_keep(builder):
         if (problem := builder.view.missing_secret) is not None:
             waiting = builder.deferring(request.cause, "NoSecret", problem)
@@ -63,7 +63,7 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _request(builder: DecisionBuilder) -> Request:
-    """A restart time that is later than the owner's comes from `rmctl restart JOB` or `rmctl stop --now`."""
+    """Build the disruption request. A restart newer than the owner's comes from `rmctl restart JOB` or `stop --now`."""
     spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
     restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
     if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
@@ -73,7 +73,7 @@ def _request(builder: DecisionBuilder) -> Request:
 
 
 def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
-    """Whether the old instance is running, and the new one is meant to take over right away."""
+    """Return True if the old instance is running and the new one should take over immediately."""
     spec, view, old = builder.job.spec, builder.view, builder.wanted_state
     if not isinstance(old, Running) or old.row.state not in ("running", "ready") or view.node(old.row.node).silent:
         return False
@@ -83,9 +83,9 @@ def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
 
 
 def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuilder | None:
-    """An update is a move with `migrationStrategy: overlap`, or if the old instance has to outlast a node's boot.
+    """Update by moving, with `migrationStrategy: overlap` or if the old instance must keep running while a node boots.
 
-    None if the old instance stops before the new one is scheduled.
+    Return None if the old instance should stop before the new one is scheduled.
     """
     spec, move = builder.job.spec, builder.status.move
     strategy: Strategy = "overlap" if spec.migration_strategy == "overlap" else "stopThenStart"
@@ -99,9 +99,9 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
             return builder.deferring(request.cause, "ReplacementFailed", failed.reason)
         if not permits.is_ready(builder):
             return None
-        answer = permits.ask(builder, changed(request, overlap=strategy == "overlap"))
-        if isinstance(answer, Wait) and move_start.may_last(answer):
-            return permits.wait(builder, request.cause, answer)
+        verdict = permits.ask(builder, changed(request, overlap=strategy == "overlap"))
+        if isinstance(verdict, Wait) and move_start.may_last(verdict):
+            return permits.wait(builder, request.cause, verdict)
     if move is None:
         begun = move_start.begin_replacement(builder, strategy)
         if begun is None:
@@ -110,11 +110,11 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
     if builder.status.deferred is not None or not builder.outdated:
         return builder
     state = "ready" if strategy == "overlap" else "prepared"
-    return builder.deferring(request.cause, "Replacing", f"the new instance has to be {state} first")
+    return builder.deferring(request.cause, "Replacing", f"waiting for the new instance to be {state}")
 
 
 def _needs_launch(builder: DecisionBuilder) -> bool:
-    """Whether the new instance fits only on a node that has yet to be launched, or to boot."""
+    """Return True if the new instance fits only on a node that has yet to be launched or to finish booting."""
     assert builder.view.pool is not None
     if builder.view.pool.spec.elastic_tier is None:
         return False
@@ -124,7 +124,7 @@ def _needs_launch(builder: DecisionBuilder) -> bool:
 
 
 def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[DecisionBuilder, str | None]:
-    """Defer the update until a node could run the new instance. Returns that node if it has pulled the image."""
+    """Defer the update until a node can run the new instance. Return that node if it has pulled the image."""
     pulls = [record for record in builder.view.effects.values() if _is_current_pull(builder, record)]
     image = short_reference(builder.job.spec.image or "")
     pulled = next((record.target for record in pulls if record.state == "applied"), None)
@@ -137,7 +137,7 @@ def _prepare_node(builder: DecisionBuilder, cause: DisruptionCause) -> tuple[Dec
         builder = builder.blocked_by("NoImage", messages.describe_refusals(refusals))
         return builder.deferring(cause, "NoImage", messages.missing_program(builder.job, refusals)), None
     if problem:
-        return builder.deferring(cause, "NoFit", f"there is no place for the new one: {problem}"), None
+        return builder.deferring(cause, "NoFit", f"the new instance is unschedulable: {problem}"), None
     has_pulled = any(record.target == node and record.state == "applied" for record in pulls)
     return _ensure_image(builder, cause, node, has_pulled=has_pulled)
 
@@ -159,19 +159,19 @@ def _ensure_image(
     container, image = builder.job.spec.container, short_reference(builder.job.spec.image)
     if has_pulled or (image in node_view.images and (container is None or container.pull != "always")):
         return builder, node
-    order = pull(builder.job, node_view.name)
+    pull_effect = pull(builder.job, node_view.name)
     pulling_now = builder.deferring(cause, "Pulling", f"pulling {image}")
-    return pulling_now.adding(effects=() if order.key in builder.view.effects else (order,)), None
+    return pulling_now.adding(effects=() if pull_effect.key in builder.view.effects else (pull_effect,)), None
 
 
 def _is_current_pull(builder: DecisionBuilder, record: EffectRecord) -> bool:
-    """Whether it is a pull for the current spec, on a node that is still schedulable."""
+    """Return True if the record is a pull for the current spec, on a node that is still schedulable."""
     node = builder.view.fleet.node(record.target) if record.key.startswith(pull_keys(builder.job)) else None
     return node is not None and not node.no_schedule
 
 
 def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[Refusal]) -> tuple[str | None, str]:
-    """A node for the new instance, by default the old one's, or why there is none. Neither if one would be launched."""
+    """Return a node for the new instance, preferably the current one, or why none fits. A launch returns neither."""
     job, view, facts, claim = builder.job, builder.view, builder.facts, builder.wanted_claim
     assert view.pool is not None
     assert claim is not None
@@ -194,9 +194,9 @@ def _find_node(builder: DecisionBuilder, preferred: str | None, refusals: list[R
 
 
 def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
-    """The claims of siblings that the same change removes or restarts: two entries may swap their ports.
+    """Return the allocations of siblings that the same change removes or restarts, so that entries can swap ports.
 
-    Jobs of the same entry take turns, so their claims count.
+    Jobs in the same entry restart one after another, so their allocations still count.
     """
     view, entry = builder.view, builder.job.spec.entry
     return [
@@ -213,16 +213,16 @@ def _claims_being_replaced(builder: DecisionBuilder) -> list[str]:
 
 
 def _claims_of_followers(builder: DecisionBuilder, node: str) -> list[str]:
-    """The claims of co-located jobs that a drain moves once this one has stopped. Each would wait for the other."""
-    mates = co_located(builder.job, builder.view.sibling_jobs) if is_drained(builder, node) else []
-    answer = permits.ask(builder, Request("move")) if mates else None
-    if isinstance(answer, Wait) and answer.reason != "Busy":
+    """Return the allocations of co-located jobs that a drain moves after this job stops, to avoid a deadlock."""
+    colocated = co_located(builder.job, builder.view.sibling_jobs) if is_drained(builder, node) else []
+    verdict = permits.ask(builder, Request("move")) if colocated else None
+    if isinstance(verdict, Wait) and verdict.reason != "Busy":
         return []
-    return [mate.status.instance_id for mate in mates if mate.status.instance_id is not None]
+    return [sibling.status.instance_id for sibling in colocated if sibling.status.instance_id is not None]
 
 
 def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
-    """`node` has the image of the new run; None leaves the choice to the placer."""
+    """Begin a new run, preferring `node`, which has its image. If `node` is None, the placer chooses."""
     job, claim, state = builder.job, builder.wanted_claim, builder.wanted_state
     if job.spec.runs_to_completion and claim is not None and isinstance(state, ENDED):
         builder = clock.after_end(ends.after_end(builder, claim, state))  # or the finished run would be repeated
@@ -241,7 +241,7 @@ def _begin_run(builder: DecisionBuilder, node: str | None) -> DecisionBuilder:
 
 
 def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
-    """Withdraw the pulls for which no update is waiting."""
+    """Cancel the pulls that no update is waiting for."""
     wanted = None if builder.status.deferred is None else pull_keys(builder.job)
     obsolete = tuple(
         record.key
@@ -253,19 +253,19 @@ def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
-    """A job whose change is deferred is not Ready, although its old instance may be."""
+    """Mark a job with a deferred change as not Ready, even if its old instance is."""
     if builder.status.deferred is None and builder.outdated and not builder.job.deleting:
-        builder = builder.deferring("update", "Moving", "it restarts after its move")
+        builder = builder.deferring("update", "Moving", "it will restart after its move")
     status, deferred = builder.status, builder.status.deferred
     if not builder.outdated and status.restarted_at != builder.job.spec.restarted_at:
         builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
     if deferred is None or deferred.cause == "move" or deferred.reason == "RunningToCompletion":
         return builder.with_status(kept=False) if status.kept else builder
-    serves = any((each.type, each.status) == ("Ready", "True") for each in status.conditions)
-    conditions = tuple(_as_deferred(each, deferred) for each in status.conditions)
+    is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
+    conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
     if deferred.reason in STALLED:
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
-    return builder.with_status(conditions=conditions, kept=serves).requeue_at(builder.now + RETRY_SECONDS)
+    return builder.with_status(conditions=conditions, kept=is_serving).requeue_at(builder.now + RETRY_SECONDS)
 
 
 def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:

@@ -1,4 +1,4 @@
-"""The data that a job's reconcile reads."""
+"""The state that a job reconcile reads."""
 
 from __future__ import annotations
 
@@ -34,36 +34,37 @@ from rmctl.resources.values import changed
 START = "StartJob"
 DEFAULT_BUDGET = Budget()
 RECONNECT_SECONDS = 10.0
-"""Agents that run connect to a new server within this time."""
+"""Running agents reconnect to a restarted server within this time."""
 COMING = frozenset({"starting", "running", "stopping", "backoff"})
-"""Phases of a job that is probably ready soon."""
+"""Phases of a job that is likely to be ready soon."""
 NEW_INSTANCE_SECONDS = 3600.0
 
 
 @dataclass(frozen=True)
 class NodeState:
-    """A node that has or had an instance of the job. Once heard again it is neither silent nor lost, even if its status
-    still says so.
+    """A node that has or had an instance of the job.
+
+    Once a heartbeat arrives, the node is neither silent nor lost, even if its status still says so.
     """
 
     name: str
     silent: bool = False
     lost: bool = False
     given_up: bool = False
-    """A person has given the node up, or it is not registered."""
+    """An operator has given up on the node, or it is not registered."""
     connected: bool = True
     """The stream to its agent is open and carries heartbeats."""
     silent_since: float | None = None
     address: str = ""
     zone: str = ""
     heard_at: float = 0.0
-    """Last heartbeat, in unix seconds."""
+    """Unix time of the last heartbeat."""
     machine: str = ""
-    """What the node waits for while its machine is being started."""
+    """Describes the cloud instance while it is starting."""
     failed_machine: str = ""
-    """Why its machine will not come, or not in time."""
+    """Why the cloud instance failed to start, or did not start in time."""
     terminating_since: float | None = None
-    """When the termination of its machine was requested."""
+    """When termination of the machine was requested."""
     instance: InstanceDescription | None = None
     """Set if an elastic tier launched it."""
     created_at: float = 0.0
@@ -71,30 +72,30 @@ class NodeState:
 
 @dataclass(frozen=True)
 class Sibling:
-    """Another job of the same bundle. `untried`: it waits for its first plan."""
+    """Another job in the same bundle. `untried` means that it is waiting for its first placement attempt."""
 
     ref: Ref
     mate: Mate
     untried: bool = False
     waits: bool = False
-    """It is pending and may be placed."""
+    """The job is pending and may be scheduled."""
     planned_at: float | None = None
     serves: bool = True
-    """It is ready, or will not be soon: waiting for it would not help."""
+    """The job is ready, or is not expected to be soon, so there is no point in waiting for it."""
     node: str | None = None
     moves: bool = False
-    """A migration asks for it to move, or moves it."""
+    """A migration is requested or in progress."""
     data_node: str | None = None
-    """The node with its volumes."""
+    """The node that holds its volumes."""
     move: Move | None = None
-    """Its move, if it is under way."""
+    """Its active move, if any."""
     lacking: frozenset[str] = frozenset()
-    """Nodes, other than its own, that were found to lack its program within the last hour."""
+    """Other nodes that reported its program as missing in the last hour."""
 
 
 @dataclass(frozen=True)
 class JobView:
-    """`fleet` is shared: read it only inside the write transaction, and leave it unchanged."""
+    """The inputs to a job's decision. `fleet` is shared: read it only in the write transaction, and never modify it."""
 
     pool: Pool | None = None
     allocations: Sequence[Allocation] = ()
@@ -103,16 +104,16 @@ class JobView:
     nodes: Mapping[str, NodeState] = field(default_factory=dict)
     siblings: Sequence[Sibling] = ()
     sibling_jobs: Sequence[Job] = ()
-    """The other jobs of its owner, for `may_disturb`. Those of a node service are read only when that is asked."""
+    """The owner's other jobs, for `may_disturb`. For a node service, they are read only when a permit is needed."""
     address_users: Sequence[Job] = ()
     """The jobs that may have its address in a ready list: its siblings, and those that refer to its bundle."""
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
     missing_secret: str | None = None
-    """Names a secret key that a changed spec needs and that does not exist."""
+    """Describes a secret key that the changed spec needs but that does not exist."""
     drains: Mapping[str, Drain] = field(default_factory=dict)
-    """The drains of its nodes."""
+    """The drains of the job's nodes."""
     fleet: FleetView = field(default_factory=FleetView)
     scheduling: Scheduling = PLAIN
     unheard: frozenset[str] = frozenset()
@@ -120,36 +121,36 @@ class JobView:
     agents_expected: bool = False
     """The server has just started, and no agent of the pool has connected yet."""
     migrations: Sequence[Migration] = ()
-    """The migrations of this job, oldest first."""
+    """The job's migrations, oldest first."""
     slots: Sequence[MoveSlot] = ()
-    """The jobs of its pool and of its bundle that move or wait for their turn, if a migration asks for a move."""
+    """The moving and queued jobs in its pool and bundle. Read only if the job has a migration."""
     supply: Supply = NO_SUPPLY
     ended_launches: frozenset[str] = frozenset()
     """The nodes in `status.launches` whose instances have ended or are being terminated."""
     interrupted: frozenset[str] = frozenset()
-    """Its nodes whose machines are about to be taken away."""
+    """The job's nodes that are about to be reclaimed."""
     urgent: frozenset[str] = frozenset()
-    """Those of them whose jobs wait for no other move: that the machine will go is certain."""
+    """The interrupted nodes that are certain to be reclaimed. Their jobs do not wait for other moves."""
     abandoned: frozenset[str] = frozenset()
-    """Its migrations whose drains are over: those that have not begun are not wanted any more."""
+    """The job's migrations whose drains have ended. Those that have not begun are aborted."""
     ending: Mapping[str, float] = field(default_factory=dict)
-    """Its nodes whose forced drain has timed out or whose machine is being terminated, and since when, in unix
-    seconds. The jobs that are left there are evicted."""
+    """Nodes whose forced drain has timed out or whose machine is being terminated, mapped to the Unix time at which
+    that began. Jobs that remain on them are evicted."""
     waiting_jobs: int = 0
-    """How many jobs wait for a place in its pool."""
+    """The number of jobs in the pool that are waiting for a node."""
     outranked: bool = False
-    """It is pending, and a job ahead of it in the backlog may fit."""
+    """The job is pending, and a job ahead of it in the backlog may fit."""
     failed_essential: Job | None = None
-    """An essential job of its bundle that has failed for good. The bundle may not have seen that yet."""
+    """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     neighbours: Sequence[tuple[Job, JobView]] = ()
-    """Essential jobs of its bundle on the node where its instance has ended, each with its instances and nodes.
-    They may have ended too, and not have been reconciled yet."""
+    """The bundle's essential jobs on the node where this job's instance ended, each with its own view.
+    Their instances may also have ended without having been reconciled yet."""
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, given_up=True, connected=False)
 
     def image_of_new_instance(self, name: str, now: float) -> str:
-        """Empty for any other node. An older instance may differ from its image, or have a full disk."""
+        """Return a new cloud instance's machine image, or "". An older one may have drifted or filled its disk."""
         node = self.node(name)
         return machine_image(node.instance) if node.instance and now - node.created_at < NEW_INSTANCE_SECONDS else ""
 
@@ -175,7 +176,9 @@ def observe(job: Job, reader: FleetReader) -> JobView:
         sibling_jobs=_siblings(job, reader) if _service_needs_permit(job, own) else siblings,
         address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
         server_started_at=reader.server_started_at,
-        siblings=tuple(_sibling(other, reader.now, moves=moves and _is_to_move(other, reader)) for other in siblings),
+        siblings=tuple(
+            _sibling(other, reader.now, moves=moves and _has_pending_move(other, reader)) for other in siblings
+        ),
         supply=Supply.of(reader, job.spec.pool) if reader.scheduling().clouds else NO_SUPPLY,
         ended_launches=frozenset(launch.node for launch in job.status.launches if _has_ended(launch.node, reader)),
         migrations=migrations,
@@ -208,7 +211,7 @@ def _service_needs_permit(job: Job, view: JobView) -> bool:
 
 
 def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool) -> JobView:
-    """Add what is needed to decide whether a running instance may be replaced. An eviction needs the budget too."""
+    """Add the data needed to decide whether a running instance may be replaced. Evictions also need the budget."""
     name = job.spec.bundle
     owner = reader.by_name(NodeService, name) if job.spec.node_service else reader.by_name(Bundle, name, job.project)
     missing = (
@@ -225,7 +228,7 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
 
 
 def _observe_instances(job: Job, reader: FleetReader) -> JobView:
-    """The part of the view that tells whether and why the job's instances have ended."""
+    """Read the part of the view that shows whether and why the job's instances have ended."""
     allocations = tuple(reader.allocations(uid=job.uid))
     instances = tuple(reader.instances(uid=job.uid))
     effects = {record.key: record for record in reader.effects(job.uid)}
@@ -253,7 +256,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
 def _node_names(
     job: Job, allocations: Sequence[Allocation], instances: Sequence[Instance], effects: Mapping[str, EffectRecord]
 ) -> set[str]:
-    """The nodes that may have an instance of the job, or its volumes."""
+    """Return the nodes that may hold an instance of the job, or its volumes."""
     names = {claim.node for claim in allocations} | {instance.node for instance in instances if instance.alive}
     if job.spec.on_disconnect != "replace":
         names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
@@ -268,7 +271,7 @@ def _siblings(job: Job, reader: FleetReader) -> list[Job]:
 
 
 def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> list[Job]:
-    """Both lookups are cached, and the first is shared by all jobs."""
+    """Return jobs in other bundles that may list this job. Both lookups are cached; all jobs share the first."""
     listable = not job.spec.node_service and any(row.state == "ready" and row.ports for row in view.instances)
     if not listable or not reader.by_label(Job, USES_OTHERS, "true"):
         return []
@@ -277,13 +280,13 @@ def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> lis
 
 
 def _essentials(siblings: Sequence[Job]) -> list[Job]:
-    """The essential jobs that have seen the last change or restart of their bundle, which clears their failures."""
+    """Return the essential jobs that have observed the bundle's last change or restart, which clears failures."""
     current = (job for job in siblings if job.status.history_generation >= job.spec.history_generation)
     return [job for job in current if job.spec.requirements.essential and not job.deleting]
 
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:
-    """The nodes that the job may have lost, or had to leave. An exit of its own says nothing about its node."""
+    """Return the nodes that the job may have lost or been forced off. An ordinary exit does not implicate the node."""
     nodes = {name for name, node in view.nodes.items() if node.lost} | view.ending.keys()
     if any(row.alive and row.node not in nodes for row in view.instances):
         return set()
@@ -291,33 +294,35 @@ def _vacated_nodes(job: Job, view: JobView) -> set[str]:
     return nodes | {last.node for last in exits if last is not None and last.cause != "exited"}
 
 
-def _is_to_move(job: Job, reader: FleetReader) -> bool:
-    """Whether a migration asks for it to move, and the job has not ended that move."""
+def _has_pending_move(job: Job, reader: FleetReader) -> bool:
+    """Return True if the job has a migration that it has not finished."""
     move = job.status.move
     ended = () if move is None or not move.over else (move.migration, *move.refused)
-    open_ones = (one for one in reader.migrations(job) if not one.status.over and one.name not in ended)
-    return job.status.migration is not None or any(open_ones)
+    unfinished = (
+        migration for migration in reader.migrations(job) if not migration.status.over and migration.name not in ended
+    )
+    return job.status.migration is not None or any(unfinished)
 
 
 def _is_draining(name: str, reader: FleetReader) -> bool:
-    """Whether a drain or an interruption keeps new jobs from the node."""
+    """Return True if a drain or an interruption has cordoned the node."""
     node = reader.fleet().node(name)
     return node is not None and DRAINING in node.no_schedule
 
 
 def _abandoned(migrations: Iterable[Migration], node: str | None, reader: FleetReader) -> Iterator[str]:
-    """The migrations of drains of this node that have ended."""
-    for one in migrations:
-        uid = one.labels.get(DRAIN_LABEL)
-        if uid is not None and node is not None and not one.status.over:
+    """Yield the migrations that were created by a drain of this node that has since ended."""
+    for migration in migrations:
+        uid = migration.labels.get(DRAIN_LABEL)
+        if uid is not None and node is not None and not migration.status.over:
             drain = reader.by_name(Drain, node)
             if drain is None or drain.uid != uid or not drain.runs:
-                yield one.name
+                yield migration.name
 
 
 def _interruptions(names: Iterable[str], reader: FleetReader) -> dict[str, Interruption]:
-    found = {name: reader.by_name(Interruption, name) for name in names}
-    return {name: notice for name, notice in found.items() if notice is not None and notice.in_force}
+    notices = {name: reader.by_name(Interruption, name) for name in names}
+    return {name: notice for name, notice in notices.items() if notice is not None and notice.in_force}
 
 
 def _find_node(name: str, reader: FleetReader) -> NodeState | None:
@@ -350,12 +355,12 @@ def node_state(node: Node, facts: NodeFacts | None) -> NodeState:
 
 
 def _machine(node: Node) -> str:
-    """`m5.large of aws in eu-west-1a`; empty for a machine that registered itself."""
+    """Describe the instance, such as `m5.large on aws in eu-west-1a`. Empty for a self-registered machine."""
     spec = node.spec
     if spec.provider == "agent":
         return ""
-    place = spec.zone or spec.subnet or spec.region
-    return f"{spec.instance_type or 'a machine'} of {spec.provider}" + (f" in {place}" if place else "")
+    location = spec.zone or spec.subnet or spec.region
+    return f"{spec.instance_type or 'an instance'} on {spec.provider}" + (f" in {location}" if location else "")
 
 
 def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
@@ -369,14 +374,14 @@ def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     ready = conditions.find(status.conditions, "Ready")
     untried = waits and not planned
     refusals = status.recent_refusals(now) if status.refusals else ()
-    comes = job.spec.active and (untried or status.phase in COMING)
+    is_expected_soon = job.spec.active and (untried or status.phase in COMING)
     return Sibling(
         job.ref,
         Mate(job.ref, job.spec),
         untried=untried,
         waits=waits,
         planned_at=status.planned_at,
-        serves=not comes or (ready is not None and ready.status == "True"),
+        serves=not is_expected_soon or (ready is not None and ready.status == "True"),
         node=status.node,
         moves=moves,
         data_node=status.data_node,

@@ -1,1 +1,1 @@
-"""The controller of nodes: their liveness, health and capacity."""
+"""The node controller, which tracks liveness, health and capacity."""

@@ -1,7 +1,7 @@
-"""Which instance types, places and tiers are avoided after a failed launch, and for how long.
+"""Decides which instance types, zones and tiers to avoid after a failed launch, and for how long.
 
-A failure closes what it says something about. If the failures of a tier add up to a good part of its provision timeout,
-the tier is also skipped briefly, so that jobs reach the later tiers however many types and places it has.
+Each failure blocks only the scope that it implicates. Once a tier's failures have used up a fraction of its provision
+timeout, the whole tier is skipped briefly, so that jobs reach later tiers no matter how many types and zones it has.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UN
 from rmctl.resources.values import changed
 
 TIER_BUDGET_FRACTION = 0.2
-"""Of the provision timeout: how much time a tier's failures may take before it is skipped."""
+"""Fraction of the provision timeout that a tier's failures may consume before the tier is skipped."""
 SKIP_FRACTION = 0.02
-"""Of the provision timeout: how long a skip lasts. A job that no later tier can serve loses this much per failure."""
+"""Skip duration as a fraction of the provision timeout. A job that fits no later tier loses this much per failure."""
 MIN_SKIP_SECONDS = 5.0
-"""Time for the jobs to be scheduled again, and for the failed launch to stop counting against the pool's limits."""
+"""Long enough for jobs to be rescheduled, and for the failed launch to stop counting against the pool's limits."""
 MAX_ROTATION_SECONDS = 3600.0
 UNREACHABLE_RENEWAL_SECONDS = 60.0
 UNDERSIZED_SECONDS = 3600.0
 EC2_OWN_QUOTA = re.compile(r"dl|hpc|inf|mac|trn|[fgpux]")
-"""The beginnings of the EC2 types that do not count against the quota for standard instances."""
+"""Prefixes of the EC2 instance types that do not count against the standard instance quota."""
 
 
 @dataclass(frozen=True)
@@ -42,9 +42,9 @@ class LaunchFailure:
     code: str
     """A `Refusal`, BOOT_TIMEOUT, THROTTLED or UNREACHABLE."""
     message: str
-    """In the provider's words, if there are any."""
+    """The provider's error message, if there is one."""
     problem: str
-    """The message as a statement about the node."""
+    """The same error, phrased for the node's status."""
     accepted: bool = False
     """Whether the provider had accepted the launch."""
 
@@ -63,7 +63,7 @@ class Rule(NamedTuple):
 
 
 DEFAULT_RULE = Rule(Scope.TYPE_IN_PLACE, 180.0)
-"""For missing capacity, and for every failure that says nothing more. No launch fails without a back-off."""
+"""Applies to insufficient capacity and to any unclassified failure, so that every failed launch backs off."""
 RULES: Mapping[str, Rule] = {
     "NOT_OFFERED": Rule(Scope.TYPE_IN_PLACE, 21_600.0),
     "INVALID": Rule(Scope.TYPE_IN_PLACE, 300.0),
@@ -79,7 +79,7 @@ RULES: Mapping[str, Rule] = {
 def after(
     failure: LaunchFailure, seconds: float, node: Node, pool: PoolSpec | None, supply: Supply, now: float
 ) -> tuple[SoldOut, ...]:
-    """The entries to store for a launch that took `seconds` to fail. None of them shortens an existing entry."""
+    """Return the entries to store for a launch that took `seconds` to fail. Existing entries are never shortened."""
     tier = None if pool is None else pool.tier(node.spec.tier or "")
     if pool is None or tier is None:
         return ()
@@ -97,7 +97,7 @@ def after(
 
 
 def while_unreachable(node: Node, supply: Supply, now: float) -> tuple[SoldOut, ...]:
-    """Keep the tier closed while the search for an abandoned launch fails too. Each new launch would strand a node."""
+    """Extend the backoff while lookups of an abandoned launch also fail, since each new launch would strand a node."""
     return tuple(
         changed(entry, until=now + UNREACHABLE_RENEWAL_SECONDS)
         for entry in supply.sold_out
@@ -113,33 +113,39 @@ def after_missing_gpus(
     actual = sum(device.kind == "gpu" for device in reported)
     if not are_planned(device.id for device in planned) or actual >= len(planned):
         return ()
-    reason = f"{node.name} came with {actual} of the {len(planned)} gpus that the pool describes"
+    reason = f"{node.name} reported {actual} of the {len(planned)} GPUs that the pool declares"
     return (_undersized(node, place_of(node.spec), reason, now),)
 
 
 def after_overstatement(
-    node: Node, shape: InstanceShape | None, claims: Sequence[Allocation], has: Inventory, now: float
+    node: Node, shape: InstanceShape | None, claims: Sequence[Allocation], inventory: Inventory, now: float
 ) -> tuple[SoldOut, ...]:
-    """Avoid a type if an instance has just connected that is too small for a job which it was launched for.
+    """Avoid a type if a newly connected instance is too small for a job that it was launched for.
 
-    If the job has already left, the node's previous claims count.
+    If the job has already left, the node's previous allocations are used instead.
     """
     if shape is None or node.status.phase not in ("prospective", "booting"):
         return ()
     before = {name: amount.reserved for name, amount in node.status.capacity.items()}
     for name, unit, declared, actual, claimed in (
-        ("vcpu", "vCPU", shape.total_capacity, has.capacity_milli / 1000, [a.capacity_milli / 1000 for a in claims]),
-        ("cores", "cores", shape.total_cores, has.cores, [a.cores for a in claims]),
-        ("memory", "MiB of memory", shape.memory_mib, has.memory_mib, [a.memory_mib for a in claims]),
+        (
+            "vcpu",
+            "vCPU",
+            shape.total_capacity,
+            inventory.capacity_milli / 1000,
+            [a.capacity_milli / 1000 for a in claims],
+        ),
+        ("cores", "cores", shape.total_cores, inventory.cores, [a.cores for a in claims]),
+        ("memory", "MiB of memory", shape.memory_mib, inventory.memory_mib, [a.memory_mib for a in claims]),
     ):
         if actual < declared and max(claimed, default=before.get(name, 0.0)) > actual:
-            reason = f"{shape.instance_type} declares {declared:g} {unit}, its machine has {actual:g}"
+            reason = f"{shape.instance_type} declares {declared:g} {unit}, but the instance has {actual:g}"
             return (_undersized(node, "", reason, now),)
     return ()
 
 
 def _rotation_seconds(scope: Scope, seconds: float, tier: Tier, supply: Supply) -> float:
-    """How long it would take to try the tier's other options at this pace. They get their turn before a retry."""
+    """Return how long it would take to try the tier's other options at this pace, so that they precede a retry."""
     options = {Scope.TYPE_IN_PLACE: len(tier.places) * len(supply.shapes(tier)), Scope.PLACE: len(tier.places)}
     return min(max(options.get(scope, 0) - 1, 0) * seconds, MAX_ROTATION_SECONDS)
 
@@ -149,16 +155,16 @@ def _later_tiers(pool: PoolSpec, tier: Tier) -> list[Tier]:
 
 
 def _affected(scope: Scope, node: Node, pool: PoolSpec, tier: Tier, supply: Supply) -> list[tuple[str, str]]:
-    """Pairs of instance type and place, in which "" stands for all."""
+    """Return the affected (instance type, location) pairs. An empty string matches everything."""
     instance_type, place = node.spec.instance_type or "", place_of(node.spec)
     match scope:
         case Scope.TYPE_IN_PLACE:
             return [(instance_type, place)]
         case Scope.PLACE:
             return [("", place)]
-        case Scope.SUBNET:  # a subnet of OCI spans the zones
+        case Scope.SUBNET:  # an OCI subnet spans all zones
             return [("", "" if tier.kind == "oci" else place)]
-        case Scope.QUOTA:  # OCI limits each zone, and EC2 the region
+        case Scope.QUOTA:  # quotas are per zone on OCI and per region on EC2
             names = (instance_type, *_types_over_quota(shape_of(node, pool), tier, supply))
             return [(name, place if tier.kind == "oci" else "") for name in dict.fromkeys(names)]
         case Scope.TIER:
@@ -166,7 +172,7 @@ def _affected(scope: Scope, node: Node, pool: PoolSpec, tier: Tier, supply: Supp
 
 
 def _types_over_quota(refused: InstanceShape | None, tier: Tier, supply: Supply) -> list[str]:
-    """Quotas count CPUs, so a smaller type may still be allowed."""
+    """Return the types that share the quota and are at least as large. Quotas count CPUs, so smaller types may fit."""
     if refused is None:
         return []
     quota = _quota_of(tier.kind, refused.instance_type)
@@ -178,7 +184,7 @@ def _types_over_quota(refused: InstanceShape | None, tier: Tier, supply: Supply)
 
 
 def _quota_of(provider: str, instance_type: str) -> str:
-    """Equal for types that share a quota. On OCI these are the sizes of one series, such as VM.Standard2."""
+    """Return a key for the type's quota. On OCI, all sizes of a series such as VM.Standard2 share a quota."""
     if provider == "oci":
         return instance_type.rpartition(".")[0]
     own = EC2_OWN_QUOTA.match("g" if instance_type.startswith("vt") else instance_type)
@@ -186,7 +192,7 @@ def _quota_of(provider: str, instance_type: str) -> str:
 
 
 def _skipped_tiers(pool: PoolSpec, entries: Sequence[SoldOut], now: float) -> Iterator[SoldOut]:
-    """Every failure in the pool renews these, because that is when a job is scheduled again.
+    """Yield the tiers to skip. Every failure in the pool renews the skips, because that is when a job is rescheduled.
 
     A tier yields only to later tiers that have wasted less time, or the last tier could keep a job for one timeout per
     zone. The skips are short, in case those tiers cannot serve the job. A tier reopens after those that it yields to.
@@ -205,7 +211,7 @@ def _skipped_tiers(pool: PoolSpec, entries: Sequence[SoldOut], now: float) -> It
 
 
 def _merged(existing: Sequence[SoldOut], new: Sequence[SoldOut]) -> tuple[SoldOut, ...]:
-    """Of two entries for the same tier, type and place, the one that lasts longer."""
+    """Merge entries, keeping the longer-lasting one for each tier, type and location."""
     by_end = sorted((*existing, *new), key=lambda entry: entry.until)
     return tuple({(entry.tier, entry.instance_type, entry.place): entry for entry in by_end}.values())
 

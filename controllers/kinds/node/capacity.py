@@ -1,4 +1,4 @@
-"""The amounts and devices of a node that count for placement."""
+"""Computes a node's schedulable capacity and devices."""
 
 from __future__ import annotations
 
@@ -26,104 +26,114 @@ def amounts(
     now: float,
     shape: InstanceShape | None = None,
 ) -> dict[str, Amount]:
-    """By resource: vCPU in units, memory in MiB. The utilization cap limits the vCPU only.
+    """Return the amounts per resource: CPU in vCPUs, memory in MiB. The utilization cap applies only to CPU.
 
-    `reserved` is the highest sum of claims at any time from now on, so that the rest is free for good. `shape` is the
-    type of a machine that was ordered: it counts until the machine reports what it has.
+    `reserved` is the peak of all current and future allocations, so the remainder stays free indefinitely. `shape` is a
+    launched instance's type, which is used until the instance reports its inventory.
     """
     if facts is not None:
-        has = facts.inventory
+        inventory = facts.inventory
     elif shape is not None:
-        has = Inventory(milli(shape.total_capacity), shape.total_cores, shape.memory_mib)
+        inventory = Inventory(milli(shape.total_capacity), shape.total_cores, shape.memory_mib)
     else:
         return {}
-    vcpu = scaled_down(has.capacity_milli, cap_of(spec, has))
+    vcpu = scaled_down(inventory.capacity_milli, cap_of(spec, inventory))
     return {
-        "vcpu": _amount(has.capacity_milli, vcpu, _reserved("capacity_milli", allocations, now), 1000),
-        "cores": _amount(has.cores, has.cores, _reserved("cores", allocations, now)),
-        "memory": _amount(has.memory_mib, has.memory_mib, _reserved("memory_mib", allocations, now)),
+        "vcpu": _amount(inventory.capacity_milli, vcpu, _reserved("capacity_milli", allocations, now), 1000),
+        "cores": _amount(inventory.cores, inventory.cores, _reserved("cores", allocations, now)),
+        "memory": _amount(inventory.memory_mib, inventory.memory_mib, _reserved("memory_mib", allocations, now)),
     }
 
 
 def _reserved(name: str, allocations: Sequence[Allocation], now: float) -> int:
-    return peak([one.hold(getattr(one, name), now) for one in allocations if getattr(one, name)], now, None)
+    return peak(
+        [allocation.hold(getattr(allocation, name), now) for allocation in allocations if getattr(allocation, name)],
+        now,
+        None,
+    )
 
 
 def rooms(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[Room, ...]:
-    """The totals and claimable amounts that the ledger enforces; none for a node that never connected."""
+    """Return the total and allocatable amounts that the ledger enforces. Empty if the node never connected."""
     if facts is None:
         return ()
-    has = facts.inventory
-    vcpu = scaled_down(has.capacity_milli, cap_of(node.spec, has))
+    inventory = facts.inventory
+    vcpu = scaled_down(inventory.capacity_milli, cap_of(node.spec, inventory))
     amounts = {
-        "vcpu": (has.capacity_milli, vcpu),
-        "cores": (has.cores, has.cores),
-        "memory": (has.memory_mib, has.memory_mib),
+        "vcpu": (inventory.capacity_milli, vcpu),
+        "cores": (inventory.cores, inventory.cores),
+        "memory": (inventory.memory_mib, inventory.memory_mib),
     }
     return (Room(node.name, node.spec.pool, amounts, devices),)
 
 
 def cap_of(spec: NodeSpec, inventory: Inventory) -> float:
-    """The cap in the spec, else the one that the agent reports if it is a fraction, else 1."""
+    """Return the utilization cap from the spec, else the agent's if it is a valid fraction, else 1."""
     if spec.utilization_cap is not None:
         return spec.utilization_cap
     return inventory.utilization_cap if 0 < inventory.utilization_cap <= 1 else 1.0
 
 
 def _amount(total: int, cap: int, reserved: int, unit: int = 1) -> Amount:
-    """`free` is never negative, even if the node has less than is claimed."""
+    """Build an Amount. `free` is never negative, even if the node is overcommitted."""
     return Amount(total=total / unit, cap=cap / unit, reserved=reserved / unit, free=max(cap - reserved, 0) / unit)
 
 
 def devices_for_placement(
     facts: NodeFacts | None, before: Sequence[Device], status: NodeStatus, pool: PoolSpec | None, now: float
 ) -> tuple[tuple[Device, ...], dict[str, float], float | None]:
-    """The devices for placement, since when recovered ones are healthy again, and when to check next.
+    """Return the devices for placement, when each recovering device became healthy, and when to check again.
 
-    `before` are the devices as placement has them. A device that was unhealthy or missing counts as unhealthy until it
-    has been healthy for `deviceStableMs`. A missing one is remembered for a day.
+    `before` holds the devices as placement currently sees them. A device that was unhealthy or missing counts as
+    unhealthy until it has been healthy for `deviceStableMs`. A missing device is remembered for a day.
     """
     if facts is None:
         return (), {}, None
     stable_seconds = (Health() if pool is None else pool.health).device_stable_ms / 1000
     listed_before = {device.id for device in before}
-    since = {name: well for name, well in status.devices_well_since.items() if now - well < REMEMBERED_SECONDS}
-    away = {name: well for name, well in since.items() if name not in listed_before}
-    sick_before = {device.id for device in before if not device.healthy} | away.keys()
-    found: list[Device] = []
-    proving: dict[str, float] = {}
+    since = {
+        name: healthy_at
+        for name, healthy_at in status.devices_well_since.items()
+        if now - healthy_at < REMEMBERED_SECONDS
+    }
+    absent = {name: healthy_at for name, healthy_at in since.items() if name not in listed_before}
+    unhealthy_before = {device.id for device in before if not device.healthy} | absent.keys()
+    devices: list[Device] = []
+    recovering: dict[str, float] = {}
     for device in facts.inventory.devices:
-        if device.healthy and device.id in sick_before:
-            well = now if device.id in away else since.get(device.id, now)
-            if now < well + stable_seconds:
-                proving[device.id] = well
-                found.append(changed(device, healthy=False))
+        if device.healthy and device.id in unhealthy_before:
+            healthy_at = now if device.id in absent else since.get(device.id, now)
+            if now < healthy_at + stable_seconds:
+                recovering[device.id] = healthy_at
+                devices.append(changed(device, healthy=False))
                 continue
-        found.append(device)
-    look = min((well + stable_seconds for well in proving.values()), default=None)
-    gone = sick_before - {device.id for device in found}
-    return tuple(found), {**{name: since.get(name, now) for name in sorted(gone)}, **proving}, look
+        devices.append(device)
+    next_check = min((healthy_at + stable_seconds for healthy_at in recovering.values()), default=None)
+    missing = unhealthy_before - {device.id for device in devices}
+    return tuple(devices), {**{name: since.get(name, now) for name in sorted(missing)}, **recovering}, next_check
 
 
 def next_booking_change(allocations: Sequence[Allocation], now: float) -> float | None:
-    """When the next booking starts or ends; None if there is none."""
-    return next_after(now, (at for one in allocations if one.timed for at in (one.starts_at, one.ends_at)))
+    """Return when the next booking starts or ends, or None if there is none."""
+    return next_after(
+        now, (at for allocation in allocations if allocation.timed for at in (allocation.starts_at, allocation.ends_at))
+    )
 
 
 def gpus(devices: Sequence[Device], allocations: Sequence[Allocation], now: float) -> tuple[Gpu, ...]:
-    """With the share of each that is in use now; later bookings do not count."""
+    """Return the GPUs, each with the fraction currently in use. Future bookings are not counted."""
     claimed: dict[str, list[Hold]] = {}
     for allocation in allocations:
         for booking in allocation.devices:
             claimed.setdefault(booking.device, []).append(allocation.hold(booking.units, now))
-    cards = [device for device in devices if device.kind == GPU]
+    gpu_devices = [device for device in devices if device.kind == GPU]
     return tuple(
         Gpu(
             index=index,
-            id=card.id,
-            model=card.attributes.get("gpuModel") or card.attributes.get("gpuProduct"),
-            healthy=card.healthy,
-            reserved=held_at(claimed.get(card.id, ()), now) / WHOLE,
+            id=gpu.id,
+            model=gpu.attributes.get("gpuModel") or gpu.attributes.get("gpuProduct"),
+            healthy=gpu.healthy,
+            reserved=held_at(claimed.get(gpu.id, ()), now) / WHOLE,
         )
-        for index, card in enumerate(cards)
+        for index, gpu in enumerate(gpu_devices)
     )

@@ -1,4 +1,4 @@
-"""Node: follows a registered machine by its heartbeats, adds up the claims on it, and opens or closes it for jobs."""
+"""Reconciles a node: tracks its heartbeats, totals its allocations, and decides whether it is schedulable."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ from rmctl.resources.records.machine import SoldOut
 from rmctl.resources.values import changed
 
 CONDITIONS = ("Ready", "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained")
-"""In the order in which the status lists them."""
+"""Condition types, in the order in which the status lists them."""
 EMPTY, UNKNOWN = NodeStatus(), Liveness("prospective")
 
 
 @dataclass(frozen=True, kw_only=True)
 class DecisionBuilder(Builder[NodeStatus]):
-    """Everything that one reconcile has concluded so far about a node."""
+    """Accumulates the results of one node reconcile."""
 
     node: Node
     view: NodeView
@@ -65,7 +65,7 @@ class DecisionBuilder(Builder[NodeStatus]):
         return changed(self, conditions=(*self.conditions, *filter(None, conditions)))
 
     def decision(self) -> Decision:
-        """Validating the status rounds its instants to the precision with which they are stored."""
+        """Build the decision. Validating the status rounds its timestamps to the stored precision."""
         conditions = sorted(self.conditions, key=lambda condition: CONDITIONS.index(condition.type))
         fields = vars(self.status) | {"observed_generation": self.node.generation, "conditions": conditions}
         return changed(super().decision(), status=NodeStatus.model_validate(fields))
@@ -105,17 +105,19 @@ def follow_launch(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def follow_heartbeats(builder: DecisionBuilder) -> DecisionBuilder:
-    """Set the phase."""
+    """Set the phase from the node's launch state or heartbeats."""
     node, view, now = builder.node, builder.view, builder.now
     if builder.launch is not None:
-        life = Liveness(builder.launch.phase, next_check=builder.launch.next_check)
+        liveness = Liveness(builder.launch.phase, next_check=builder.launch.next_check)
     else:
         started = view.server_started_at
-        life = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
-        life = lifecycle.give_up(node, life, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
-    builder = changed(builder, life=life).adding(events=_phase_events(node, life)).requeue_at(life.next_check)
+        liveness = lifecycle.assess_liveness(node, view.facts, view.pool_spec, view.silence, started=started, now=now)
+        liveness = lifecycle.give_up(node, liveness, now, terminated_at=view.ended_at, occupied=bool(view.allocations))
+    builder = (
+        changed(builder, life=liveness).adding(events=_phase_events(node, liveness)).requeue_at(liveness.next_check)
+    )
     return builder.with_status(
-        phase=life.phase, silent_since=life.silent_since, lost_at=life.lost_at, given_up=life.given_up
+        phase=liveness.phase, silent_since=liveness.silent_since, lost_at=liveness.lost_at, given_up=liveness.given_up
     )
 
 
@@ -144,7 +146,7 @@ def check_health(builder: DecisionBuilder) -> DecisionBuilder:
     if state.unhealthy is not None and node.status.unhealthy is None:
         builder = builder.adding(events=(Event("NodeUnhealthy", state.unhealthy.message, "Warning"),))
     if state.unhealthy is None and node.status.unhealthy is not None:
-        builder = builder.adding(events=(Event("NodeHealthy", "takes jobs again"),))
+        builder = builder.adding(events=(Event("NodeHealthy", "is healthy and accepting jobs again"),))
     builder = builder.with_status(
         rejections=state.rejections, unhealthy=state.unhealthy, healthy_since=state.healthy_since
     )
@@ -152,7 +154,7 @@ def check_health(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
-    """Offer the node's capacity and healthy devices to the ledger, and add up the claims on them."""
+    """Publish the node's capacity and healthy devices to the ledger, and total the allocations on them."""
     node, view, now, claims = builder.node, builder.view, builder.now, builder.view.allocations
     devices, recovering, next_check = capacity.devices_for_placement(
         view.facts, view.devices, node.status, view.pool_spec, now
@@ -165,14 +167,17 @@ def count_capacity(builder: DecisionBuilder) -> DecisionBuilder:
         ports=tuple(sorted({port for claim in claims for port in claim.ports})),
         jobs=_job_names(claims),
     ).adding(
-        changes=(*map(Avoid, _avoided(node, view, devices, now)), *capacity.rooms(node, view.facts, devices)),
+        changes=(
+            *map(Avoid, _undersized_backoffs(node, view, devices, now)),
+            *capacity.rooms(node, view.facts, devices),
+        ),
         events=_device_events(node, report),
     )
     return builder.reporting(report).requeue_at(next_check, capacity.next_booking_change(claims, now))
 
 
 def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
-    """Set `status.terminate` for the first reason that applies, once the jobs have left or a drain ends them."""
+    """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
     node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
     single_use = termination.single_use_job(node, view.single_use)
     reclaimed = view.interruption is not None or machine.is_refused(view.effects)
@@ -195,16 +200,16 @@ def request_termination(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def terminate_instance(builder: DecisionBuilder) -> DecisionBuilder:
-    """Carry out the termination, and remove the node once its instance is gone. Both fail if a job has arrived."""
+    """Terminate the instance, and remove the node once it is gone. Both commits fail if a job has since arrived."""
     node, view, status = builder.node, builder.view, builder.status
     if machine.is_ordered(node) and status.lost_at and status.lost_at + view.kept_seconds > builder.now:
         builder = builder.requeue_at(status.lost_at + view.kept_seconds)
     gone = machine.is_ordered(node) and not view.allocations and machine.is_gone(view.effects)
     ended = gone and (status.terminate is not None or status.phase == "terminated")
-    begins = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
+    is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
     return changed(
         builder.adding(effects=termination.effects(node, status.terminate, status.provider_id, view.effects)),
-        guards=(Vacant(node.name),) if begins or ended else (),
+        guards=(Vacant(node.name),) if is_starting_termination or ended else (),
         finalizers=() if ended else _finalizers(node, view.allocations),
         remove=ended,
     )
@@ -223,17 +228,19 @@ def block_scheduling(builder: DecisionBuilder) -> DecisionBuilder:
     rows = schedulable.no_schedule_rows(node, reasons, view.blocks, builder.now)
     released = termination.is_released(node, view.drain, view.blocks)
     if released and not node.status.released:
-        builder = builder.adding(events=(Event("NodeReleased", "is empty and kept: it registered itself"),))
+        builder = builder.adding(
+            events=(Event("NodeReleased", "is empty and was not terminated, because it is self-registered"),)
+        )
     builder = builder.adding(changes=schedulable.block_changes(reasons, view.blocks, node.name))
     report = schedulable.schedulable_condition(node, rows, status.capacity)
     return builder.with_status(no_schedule=rows, released=released).reporting(report)
 
 
 def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
-    """Drain a node that is deleted, or whose instance has been idle for too long and holds no volumes."""
+    """Drain a node that is being deleted, or whose instance has been idle for too long and holds no volumes."""
     node, view, now, claims = builder.node, builder.view, builder.now, builder.view.claims
-    taken = bool(claims) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
-    since = termination.idle_since(node, now, unused=builder.life.phase == "running" and not taken)
+    in_use = bool(claims) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
+    since = termination.idle_since(node, now, unused=builder.life.phase == "running" and not in_use)
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
     if expired and view.volume_jobs:
@@ -243,12 +250,12 @@ def request_drain(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def warm_spare(builder: DecisionBuilder) -> DecisionBuilder:
-    """Pull the images that an unused spare should hold, and cancel the pulls of any other node."""
+    """Prefetch images on an unused spare, and cancel the pulls on any other node."""
     node, view, held = builder.node, builder.view, builder.status.images
     wanted: Collection[str] = ()
     if node.spec.spare is not None:
-        known = node.status.spare
-        consumed = bool(view.claims) or (known is not None and known.consumed)
+        previous = node.status.spare
+        consumed = bool(view.claims) or (previous is not None and previous.consumed)
         spare = SpareStatus(consumed=consumed, warmth=0 if view.facts is None else warmth(held, view.images))
         builder = builder.with_status(spare=spare)
         wanted = () if consumed or builder.status.terminate is not None or node.deleting else view.images
@@ -270,19 +277,19 @@ def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
-    """Jobs report the state of their node, and a pool counts its silent, unhealthy and retained nodes."""
+    """Enqueue dependents: jobs report their node's state, and a pool counts its silent, unhealthy and retained nodes."""
     node, view, status = builder.node, builder.view, builder.status
     pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(node, view, status)
-    wake = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
+    refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []
     if concerns_jobs:
-        wake += sorted({claim.owner for claim in view.allocations})
-    wake += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
-    wake += _drain_of(node, view.drain, status)
+        refs += sorted({claim.owner for claim in view.allocations})
+    refs += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
+    refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:
-        wake.append(view.interruption.ref)
+        refs.append(view.interruption.ref)
     if kept_volumes.is_retained(builder.conditions) != kept_volumes.is_retained(node.status.conditions):
-        wake.append(pool)
-    return builder.adding(wake=wake)
+        refs.append(pool)
+    return builder.adding(wake=refs)
 
 
 STEPS: tuple[Step, ...] = (
@@ -299,7 +306,7 @@ STEPS: tuple[Step, ...] = (
     report_readiness,
     enqueue_dependents,
 )
-"""Each step sets its own fields of the status, and may read those of earlier steps."""
+"""Each step sets its own status fields, and may read those set by earlier steps."""
 
 
 def _launch_view(view: NodeView) -> launch.LaunchView:
@@ -318,17 +325,17 @@ def _zone(node: Node, facts: NodeFacts | None) -> str | None:
     return node.spec.zone or node.annotations.get(ZONE_ANNOTATION) or (facts and facts.inventory.zone) or None
 
 
-def _phase_events(node: Node, life: Liveness) -> tuple[Event, ...]:
-    if life.phase == node.status.phase:
+def _phase_events(node: Node, liveness: Liveness) -> tuple[Event, ...]:
+    if liveness.phase == node.status.phase:
         return ()
-    match life.phase:
+    match liveness.phase:
         case "running":
-            return (Event("NodeStarted", "connected"),)
+            return (Event("NodeStarted", "agent connected"),)
         case "booting" if machine.is_ordered(node):
-            return (Event("NodeStarting", "its machine boots"),)
+            return (Event("NodeStarting", "its instance is booting"),)
         case "silent":
-            return (Event("NodeStopping", "is silent: no heartbeat", "Warning"),)
-        case "lost" if life.terminated:
+            return (Event("NodeStopping", "is not responding: no heartbeat", "Warning"),)
+        case "lost" if liveness.terminated:
             return (Event("NodeStopped", "its instance has been terminated"),)
         case "lost":
             return (Event("NodeStopped", "is lost: no heartbeat", "Warning"),)
@@ -337,12 +344,12 @@ def _phase_events(node: Node, life: Liveness) -> tuple[Event, ...]:
 
 
 def _job_names(allocations: Sequence[Allocation]) -> tuple[str, ...]:
-    """Jobs of two projects may have the same name. A job that is being replaced may hold two claims."""
+    """Return the job names. Names may repeat across projects; a job with two allocations is listed once."""
     return tuple(sorted(people(job.name) for job in {a.owner for a in allocations if a.owner.kind == "job"}))
 
 
-def _avoided(node: Node, view: NodeView, devices: Sequence[Device], now: float) -> tuple[SoldOut, ...]:
-    """The type of the machine, if it has just come with less than the pool declares."""
+def _undersized_backoffs(node: Node, view: NodeView, devices: Sequence[Device], now: float) -> tuple[SoldOut, ...]:
+    """Return a backoff for the instance type if a new instance has less capacity than the pool declares."""
     if view.facts is None:
         return ()
     shape = machine.shape_of(node, view.pool_spec)
@@ -364,7 +371,7 @@ def _drain_ends_jobs(builder: DecisionBuilder) -> bool:
 
 
 def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | None:
-    """Without that of the node services, once they have stopped. None: as they are."""
+    """Drop the node-service finalizer once the services have stopped. None leaves the finalizers unchanged."""
     if SERVICES_FINALIZER not in node.finalizers or any(claim.service for claim in claims):
         return None
     return tuple(name for name in node.finalizers if name != SERVICES_FINALIZER)
@@ -372,13 +379,15 @@ def _finalizers(node: Node, claims: Sequence[Allocation]) -> tuple[str, ...] | N
 
 def _claimed(status: NodeStatus) -> str:
     amount = status.capacity.get("vcpu")
-    claimed = "" if amount is None else f"{amount.reserved:g} of {amount.cap:g} vcpu claimed, "
+    claimed = "" if amount is None else f"{amount.reserved:g} of {amount.cap:g} vCPU claimed, "
     return claimed + counted(len(status.jobs), "job")
 
 
 def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
-    """Whether the node has changed in a way that its jobs or its interruption act on."""
-    before, after = ((each.phase, each.given_up, each.machine, each.zone) for each in (node.status, status))
+    """Return True if the node has changed in a way that affects its jobs or its interruption."""
+    before, after = (
+        (snapshot.phase, snapshot.given_up, snapshot.machine, snapshot.zone) for snapshot in (node.status, status)
+    )
     return (
         before != after
         or (status.terminate != node.status.terminate and (bool(view.claims) or view.interruption is not None))
@@ -387,23 +396,23 @@ def _concerns_jobs(node: Node, view: NodeView, status: NodeStatus) -> bool:
 
 
 def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Sequence[Allocation]) -> list[Ref]:
-    """Reservations of GPUs that have just failed or disappeared: they may be booked on others."""
-    before, after = ({gpu.id for gpu in each.gpus if gpu.healthy} for each in (node.status, status))
+    """Return the reservations whose GPUs have just failed or disappeared, so that they can book others."""
+    before, after = ({gpu.id for gpu in snapshot.gpus if gpu.healthy} for snapshot in (node.status, status))
     booked = (claim for claim in allocations if claim.owner.kind == "reservation")
     return sorted({claim.owner for claim in booked for booking in claim.devices if booking.device in before - after})
 
 
 def _services_of(node: Node, status: NodeStatus, view: NodeView) -> tuple[Ref, ...]:
-    """The node services that have no job here although the node is there for them, or one that has to leave."""
-    there = not node.deleting and is_there(status)
+    """Return the node services that need to add a job to this node or remove one from it."""
+    is_eligible = not node.deleting and is_there(status)
     return tuple(
         service.ref
         for name, service in view.services.items()
-        if (there and selects(service.spec, node, view.pool)) != (name in view.service_jobs)
+        if (is_eligible and selects(service.spec, node, view.pool)) != (name in view.service_jobs)
     )
 
 
 def _drain_of(node: Node, drain: Drain | None, status: NodeStatus) -> tuple[Ref, ...]:
-    """The drain, once a job has left the node or its machine is to be terminated."""
+    """Return the drain if a job has left the node or its termination was requested."""
     progressed = (status.jobs, status.terminate) != (node.status.jobs, node.status.terminate)
     return (drain.ref,) if drain is not None and drain.runs and progressed else ()

@@ -1,4 +1,4 @@
-"""Whether a node is kept out of placement, since it refuses starts or its jobs fail right after their start."""
+"""Detects unhealthy nodes: those that reject starts, or whose jobs fail immediately after starting."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.values import changed
 
 MOST_REJECTIONS = 3
-"""The status lists at most so many refusals."""
+"""Maximum number of rejections listed in the status."""
 AT_ONCE_SECONDS = 1.0
 """An instance that ends sooner than this never became ready."""
 PROOF_SECONDS = 60.0
-"""A node is suspected for this long after its jobs failed. If they run on other nodes, the node is to blame."""
+"""How long a node stays suspect after its jobs fail. If they then run on other nodes, the node is at fault."""
 SUSPECT_SECONDS = 5.0
 LIVING = ("running", "ready")
 
 
 @dataclass(frozen=True)
 class HealthReport:
-    """What counts for and against a node.
+    """The evidence about a node's health.
 
-    `last_run` and `last_ready` are when one of its live instances last started, and became ready. `ended` are instances
-    that failed before they were ready; `elsewhere` are the uids of their jobs that run on another node since.
+    `last_run` and `last_ready` are the latest times at which a live instance started and became ready. `ended` lists
+    the instances that failed before becoming ready, and `elsewhere` the UIDs of their jobs that now run on other nodes.
     """
 
     refusals: Sequence[Rejection] = ()
@@ -61,81 +61,83 @@ class Streak:
 
 
 def observe(node: Node, rules: Health, reader: FleetReader) -> HealthReport:
-    """Reads the live instances only if there are enough failures to matter."""
-    since, enough = _counts_from(node, rules, reader.now), rules.rejection_escalation_count
-    refused = (record for record in reader.refusals(node.name, since) if not _of_service(record, reader))
+    """Gather the evidence. Live instances are read only if there are enough failures to matter."""
+    since, threshold = _counts_from(node, rules, reader.now), rules.rejection_escalation_count
+    refused = (record for record in reader.refusals(node.name, since) if not _is_node_service(record, reader))
     refusals = tuple(map(_rejection, refused))
-    ended = [one for one in reader.ended_at_once(node.name, since, AT_ONCE_SECONDS) if _failed(one)]
-    matters = node.status.unhealthy is not None or max(len(refusals), len(ended)) >= enough
-    living = [one for one in reader.instances(node=node.name) if one.state in LIVING] if matters else []
-    suspects = {one.uid for one in ended} if len(ended) >= enough else set()
+    ended = [instance for instance in reader.ended_at_once(node.name, since, AT_ONCE_SECONDS) if _failed(instance)]
+    matters = node.status.unhealthy is not None or max(len(refusals), len(ended)) >= threshold
+    live = [instance for instance in reader.instances(node=node.name) if instance.state in LIVING] if matters else []
+    suspects = {instance.uid for instance in ended} if len(ended) >= threshold else set()
     return HealthReport(
         refusals=refusals,
-        last_run=max((one.started_at or 0.0 for one in living), default=0.0),
-        last_ready=max((one.ready_at or 0.0 for one in living), default=0.0),
-        ended=tuple(sorted(ended, key=lambda one: (one.at, one.uid))),
+        last_run=max((instance.started_at or 0.0 for instance in live), default=0.0),
+        last_ready=max((instance.ready_at or 0.0 for instance in live), default=0.0),
+        ended=tuple(sorted(ended, key=lambda instance: (instance.at, instance.uid))),
         elsewhere=frozenset(uid for uid in suspects if _runs_elsewhere(uid, node.name, reader)),
     )
 
 
-def assess_health(node: Node, seen: HealthReport, rules: Health, now: float) -> HealthState:
-    """An unhealthy node stays so until a job runs on it or the cool-down ends; then only newer failures count."""
+def assess_health(node: Node, report: HealthReport, rules: Health, now: float) -> HealthState:
+    """Assess the node. It stays unhealthy until a job runs on it or the cooldown ends; older failures then expire."""
     previous, cooldown = node.status.unhealthy, rules.unhealthy_cooldown_ms / 1000
-    rejections = _latest({*node.status.rejections, *seen.refusals})
+    rejections = _latest({*node.status.rejections, *report.refusals})
     if previous is not None:
-        well = seen.last_run if previous.reason == "Rejections" else seen.last_ready
-        if well > previous.since or now >= previous.since + cooldown:
+        succeeded_at = report.last_run if previous.reason == "Rejections" else report.last_ready
+        if succeeded_at > previous.since or now >= previous.since + cooldown:
             return HealthState(None, whole_milliseconds(now), rejections)
         return HealthState(previous, node.status.healthy_since, rejections, previous.since + cooldown)
     since = node.status.healthy_since
-    seen = _after(seen, since or 0.0)
-    mark = _refuses(seen, rules) or _ends_at_once(seen, rules, now)
-    if mark is not None and now < mark.since + cooldown:
-        return HealthState(mark, since, rejections, mark.since + cooldown)
-    suspected = _find_streak(_ends(seen.ended), rules, distinct=True)
-    again = now + SUSPECT_SECONDS if suspected is not None and now < suspected.at + PROOF_SECONDS else None
-    return HealthState(None, since, rejections, again)
+    report = _after(report, since or 0.0)
+    unhealthy = _check_rejections(report, rules) or _check_immediate_failures(report, rules, now)
+    if unhealthy is not None and now < unhealthy.since + cooldown:
+        return HealthState(unhealthy, since, rejections, unhealthy.since + cooldown)
+    suspected = _find_streak(_failure_times(report.ended), rules, distinct=True)
+    next_check = now + SUSPECT_SECONDS if suspected is not None and now < suspected.at + PROOF_SECONDS else None
+    return HealthState(None, since, rejections, next_check)
 
 
-def _after(seen: HealthReport, since: float) -> HealthReport:
-    """Without the failures that led to an earlier unhealthy state."""
-    refusals = tuple(one for one in seen.refusals if one.at > since)
-    return changed(seen, refusals=refusals, ended=tuple(one for one in seen.ended if one.at > since))
+def _after(report: HealthReport, since: float) -> HealthReport:
+    """Drop the failures that caused an earlier unhealthy period."""
+    refusals = tuple(refusal for refusal in report.refusals if refusal.at > since)
+    return changed(report, refusals=refusals, ended=tuple(instance for instance in report.ended if instance.at > since))
 
 
-def _refuses(seen: HealthReport, rules: Health) -> Unhealthy | None:
-    found = _find_streak([(one.at, one.job) for one in seen.refusals], rules, distinct=False)
-    if found is None or seen.last_run > found.at:
+def _check_rejections(report: HealthReport, rules: Health) -> Unhealthy | None:
+    streak = _find_streak([(refusal.at, refusal.job) for refusal in report.refusals], rules, distinct=False)
+    if streak is None or report.last_run > streak.at:
         return None
-    words = f"refused {rules.rejection_escalation_count} starts within {format_duration(_window(rules))}"
-    return Unhealthy(since=whole_milliseconds(found.at), reason="Rejections", message=words)
+    message = f"rejected {rules.rejection_escalation_count} starts within {format_duration(_window(rules))}"
+    return Unhealthy(since=whole_milliseconds(streak.at), reason="Rejections", message=message)
 
 
-def _ends_at_once(seen: HealthReport, rules: Health, now: float) -> Unhealthy | None:
-    found = _find_streak(_ends(one for one in seen.ended if one.uid in seen.elsewhere), rules, distinct=True)
-    if found is None or seen.last_ready > found.at:
+def _check_immediate_failures(report: HealthReport, rules: Health, now: float) -> Unhealthy | None:
+    streak = _find_streak(
+        _failure_times(instance for instance in report.ended if instance.uid in report.elsewhere), rules, distinct=True
+    )
+    if streak is None or report.last_ready > streak.at:
         return None
-    jobs = ", ".join(people(name) for name in found.jobs)
-    words = f"{len(found.jobs)} jobs failed right after their start here, and run on other nodes: {jobs}"
-    return Unhealthy(since=whole_milliseconds(now), reason="BlackHole", message=words)
+    jobs = ", ".join(people(name) for name in streak.jobs)
+    message = f"{len(streak.jobs)} jobs failed immediately on this node but are running on other nodes: {jobs}"
+    return Unhealthy(since=whole_milliseconds(now), reason="BlackHole", message=message)
 
 
 def unhealthy_condition(node: Node, state: HealthState, rules: Health) -> Condition | None:
-    """None for a node that was never unhealthy."""
-    now = state.unhealthy
-    if now is not None:
-        until = rfc3339(float(int(now.since + rules.unhealthy_cooldown_ms / 1000)))
-        last = "; ".join(dict.fromkeys(one.reason for one in state.rejections))
-        why = f": {last}" if now.reason == "Rejections" and last else ""
-        message = f"{now.message}{why}. The node takes no new jobs until one runs here, or until {until}"
-        return condition("Unhealthy", True, now.reason, message)
+    """Return the Unhealthy condition, or None if the node has never been unhealthy."""
+    unhealthy = state.unhealthy
+    if unhealthy is not None:
+        until = rfc3339(float(int(unhealthy.since + rules.unhealthy_cooldown_ms / 1000)))
+        last = "; ".join(dict.fromkeys(rejection.reason for rejection in state.rejections))
+        why = f": {last}" if unhealthy.reason == "Rejections" and last else ""
+        message = f"{unhealthy.message}{why}. The node accepts no new jobs until a job runs on it, or until {until}"
+        return condition("Unhealthy", True, unhealthy.reason, message)
     if find(node.status.conditions, "Unhealthy") is None:
         return None
-    return condition("Unhealthy", False, "Healthy", "takes jobs again")
+    return condition("Unhealthy", False, "Healthy", "is accepting jobs again")
 
 
 def devices_condition(node: Node, devices: Sequence[Device], remembered: Iterable[str]) -> Condition | None:
-    """Names the devices that failed, and those that are remembered and missing. None if none ever did."""
+    """Return a condition that lists the failed and missing devices, or None if there have never been any."""
     missing = sorted(set(remembered) - {device.id for device in devices})
     failed = [f"{device.id} is unhealthy" for device in devices if not device.healthy]
     problems = [*failed, *(f"{name} is missing" for name in missing)]
@@ -156,42 +158,44 @@ def _window(rules: Health) -> float:
     return rules.rejection_backoff_ms / 1000
 
 
-def _ends(found: Iterable[Instance]) -> list[tuple[float, str]]:
-    return [(one.at, one.job or one.uid) for one in found]
+def _failure_times(instances: Iterable[Instance]) -> list[tuple[float, str]]:
+    return [(instance.at, instance.job or instance.uid) for instance in instances]
 
 
-def _find_streak(found: Iterable[tuple[float, str]], rules: Health, *, distinct: bool) -> Streak | None:
-    """The first time that enough failures fell within the window; with `distinct`, failures of different jobs."""
+def _find_streak(failures: Iterable[tuple[float, str]], rules: Health, *, distinct: bool) -> Streak | None:
+    """Return the first streak of enough failures within the window. With `distinct`, each job counts once."""
     needed, window = rules.rejection_escalation_count, _window(rules)
-    before: list[tuple[float, str]] = []
-    for at, job in sorted(found):
-        before = [one for one in before if at - one[0] <= window and not (distinct and one[1] == job)]
-        before.append((at, job))
-        if len(before) >= needed:
-            return Streak(at, tuple(name for _, name in before))
+    recent: list[tuple[float, str]] = []
+    for at, job in sorted(failures):
+        recent = [failure for failure in recent if at - failure[0] <= window and not (distinct and failure[1] == job)]
+        recent.append((at, job))
+        if len(recent) >= needed:
+            return Streak(at, tuple(name for _, name in recent))
     return None
 
 
-def _latest(found: Iterable[Rejection]) -> tuple[Rejection, ...]:
-    return tuple(sorted(found, key=lambda one: (one.at, one.job, one.reason))[-MOST_REJECTIONS:])
+def _latest(rejections: Iterable[Rejection]) -> tuple[Rejection, ...]:
+    return tuple(
+        sorted(rejections, key=lambda rejection: (rejection.at, rejection.job, rejection.reason))[-MOST_REJECTIONS:]
+    )
 
 
 def _rejection(record: EffectRecord) -> Rejection:
-    words = record.error or "no reason given"
-    reason = f"{record.code}: {words}" if record.code else words
+    error = record.error or "no reason given"
+    reason = f"{record.code}: {error}" if record.code else error
     return Rejection(
         at=whole_milliseconds(record.completed_at or record.created_at), job=people(record.owner.name), reason=reason
     )
 
 
-def _of_service(record: EffectRecord, reader: FleetReader) -> bool:
-    """Whether a node service was refused: that says nothing about other jobs."""
+def _is_node_service(record: EffectRecord, reader: FleetReader) -> bool:
+    """Return True if the rejected job belongs to a node service, which says nothing about other jobs."""
     job = reader.find(record.owner)
     return isinstance(job, Job) and job.spec.node_service
 
 
-def _failed(one: Instance) -> bool:
-    return one.signal is not None or one.code not in (0, None)
+def _failed(instance: Instance) -> bool:
+    return instance.signal is not None or instance.code not in (0, None)
 
 
 def _runs_elsewhere(uid: str, node: str, reader: FleetReader) -> bool:

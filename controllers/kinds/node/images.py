@@ -1,4 +1,4 @@
-"""The images that a spare holds in advance, so that the jobs for which it is kept start without a pull."""
+"""Prefetches images on a spare, so that the jobs it is reserved for can start without a pull."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from rmctl.resources.records.event import Event
 
 PREFETCHED = "ImagesPrefetched"
 AT_ONCE = 2
-"""Pulls of one node that are under way. Those that wait for another try do not count."""
+"""Maximum concurrent pulls per node. Pulls that are waiting for a retry do not count."""
 AGAIN_SECONDS = 3600.0
-"""How long after the end of a pull the same image may be pulled again: it was refused, or removed since."""
+"""Delay before pulling an image again after it was rejected or removed."""
 
 
 @dataclass(frozen=True)
 class Prefetch:
-    """What a pass decides about the images of a node. `next_check` is in unix seconds."""
+    """The prefetch decision for one node. `next_check` is a Unix time."""
 
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
-    """Keys of pulls that are not wanted any more."""
+    """Keys of the pulls that are no longer needed."""
     condition: Condition | None = None
     next_check: float | None = None
 
@@ -40,58 +40,58 @@ def assess(
     *,
     running: bool,
 ) -> Prefetch:
-    """Order the pulls of the wanted images that the node lacks. A node that does not run gets no new ones."""
+    """Pull the wanted images that the node lacks. No new pulls are issued unless the node is running."""
     last = _last_pulls(effects)
     missing = sorted({*wanted} - {*held})
     due = {image: _due(last.get(image)) for image in missing if running}
-    under_way = sum(not one.final and not one.code for one in last.values())
-    new = [image for image, at in due.items() if at is not None and at <= now][: max(AT_ONCE - under_way, 0)]
+    in_flight = sum(not pull.final and not pull.code for pull in last.values())
+    new = [image for image, at in due.items() if at is not None and at <= now][: max(AT_ONCE - in_flight, 0)]
     return Prefetch(
         tuple(_pull(node, image, last.get(image)) for image in new),
-        tuple(one.key for image, one in last.items() if not one.final and image not in wanted),
+        tuple(pull.key for image, pull in last.items() if not pull.final and image not in wanted),
         _condition(wanted, missing, last) if wanted else None,
         next_after(now, due.values()),
     )
 
 
-def events(node: Node, now: Condition | None) -> Iterator[Event]:
-    """One for each batch of pulls that has ended, and for every other outcome later."""
+def events(node: Node, current: Condition | None) -> Iterator[Event]:
+    """Yield an event when a batch of pulls finishes, and whenever the outcome changes afterwards."""
     before = find(node.status.conditions, PREFETCHED)
-    if now is None or now.reason == "Pulling" or (before is not None and before.message == now.message):
+    if current is None or current.reason == "Pulling" or (before is not None and before.message == current.message):
         return
-    yield Event(PREFETCHED, now.message, "Normal" if now.status == "True" else "Warning")
+    yield Event(PREFETCHED, current.message, "Normal" if current.status == "True" else "Warning")
 
 
 def _condition(wanted: Collection[str], missing: Sequence[str], last: Mapping[str, EffectRecord]) -> Condition:
     if not missing:
-        return condition(PREFETCHED, True, "AllHeld", f"holds {counted(len(wanted), 'image')} for the jobs to come")
+        return condition(PREFETCHED, True, "AllHeld", f"has prefetched {counted(len(wanted), 'image')}")
     problems = [problem for image in missing if (problem := _problem(last.get(image)))]
-    figures = f"{len(missing)} of {counted(len(wanted), 'image')}"
+    count = f"{len(missing)} of {counted(len(wanted), 'image')}"
     if len(problems) < len(missing):
-        return condition(PREFETCHED, False, "Pulling", f"pulls {figures}")
-    return condition(PREFETCHED, False, "PullFailed", f"lacks {figures}: {'; '.join(problems)}")
+        return condition(PREFETCHED, False, "Pulling", f"is pulling {count}")
+    return condition(PREFETCHED, False, "PullFailed", f"failed to prefetch {count}: {'; '.join(problems)}")
 
 
 def _problem(pull: EffectRecord | None) -> str:
-    """Why the image is missing after its last pull; empty while it is being pulled."""
+    """Explain why the image is missing after its last pull. Empty while the pull is in progress."""
     if pull is None or pull.code == CANCELLED:
         return ""
     if pull.state == "applied":
-        return f"{pull.request['image']} was pulled and removed"
+        return f"{pull.request['image']} was pulled and later removed"
     return (pull.error or pull.code) if pull.code else ""
 
 
 def _due(pull: EffectRecord | None) -> float | None:
-    """When an image may be pulled again after its last pull; None while that goes on."""
+    """Return when the image may be pulled again, or None while its last pull is in progress."""
     if pull is None or pull.code == CANCELLED:
         return 0.0
     return (pull.completed_at or 0.0) + AGAIN_SECONDS if pull.final else None
 
 
 def _last_pulls(effects: Mapping[str, EffectRecord]) -> dict[str, EffectRecord]:
-    """The newest pull of each image."""
-    pulls = sorted((one for one in effects.values() if one.kind == PULL), key=_number)
-    return {one.request["image"]: one for one in pulls}
+    """Return the most recent pull of each image."""
+    pulls = sorted((record for record in effects.values() if record.kind == PULL), key=_number)
+    return {record.request["image"]: record for record in pulls}
 
 
 def _number(pull: EffectRecord) -> int:

@@ -1,7 +1,7 @@
-"""The launch of a node's instance, until its agent connects.
+"""Tracks the launch of a node's instance until its agent connects.
 
-However a launch fails, the result is a `LaunchFailure`. The node then takes no jobs, so that they are scheduled again,
-its launch is not sent again, and `backoff` decides where they do not go next.
+Every kind of failure becomes a `LaunchFailure`. The node is then unschedulable, so that its jobs are rescheduled. The
+launch is not retried, and `backoff` decides what to avoid next.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE
 from rmctl.resources.values import changed
 
 UNREACHABLE_SECONDS = 60.0
-"""How long a launch is retried at a provider that does not respond, unless the provision timeout is shorter."""
+"""How long to retry a launch against an unresponsive provider, unless the provision timeout is shorter."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class LaunchView:
 
 @dataclass(frozen=True)
 class Launch:
-    """What a reconcile concludes about a node whose agent has not connected yet."""
+    """The assessment of a node whose agent has not connected yet."""
 
     phase: NodePhase
     status: MachineStatus
@@ -68,7 +68,7 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
     status = status.model_copy(update={"unreachable_since": unreachable_since})
     backoffs = () if unreachable_since is None else backoff.while_unreachable(node, view.supply, now)
     if not status.problem and (failure := _failure(node, effect, tier, status, now)) is not None:
-        seconds = now - max(status.ordered_at, view.server_started_at)  # downtime is not the provider's
+        seconds = now - max(status.ordered_at, view.server_started_at)  # server downtime is not the provider's fault
         backoffs = backoff.after(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
         status = _with_problem(status, failure.problem)
     elif not effect.final and (reason := _reason_to_withdraw(node, view, effect, tier, now - status.ordered_at)):
@@ -82,19 +82,19 @@ def _begin(node: Node, view: LaunchView, status: MachineStatus) -> Launch:
         problem = f"its tier no longer has the instance type {node.spec.instance_type}"
         return Launch("terminated", _with_problem(status, problem), _not_ready("ProvisionFailed", problem))
     effect = launch_effect(node.spec.provider, 1, launch_request(node, instance, view.agents, view.default_region))
-    ready = _not_ready("Provisioning", "its machine is ordered")
+    ready = _not_ready("Provisioning", "its instance is being launched")
     return Launch("prospective", status, ready, effects=() if node.deleting else (effect,))
 
 
 def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> LaunchFailure | None:
-    """A refusal counts even while the effect stays open because an earlier call may still succeed."""
+    """Return the launch's failure, if any. A rejection counts even while an earlier call may still succeed."""
     provider, timeout = node.spec.provider, tier.provision_timeout_seconds
     error = effect.error or effect.code or "no reason given"
     if effect.state == "rejected" or (not effect.final and effect.code in REFUSALS):
-        return LaunchFailure(effect.code or "", error, f"{provider} refused the machine: {error}")
+        return LaunchFailure(effect.code or "", error, f"{provider} rejected the launch: {error}")
     if ENDED_ANNOTATION in node.annotations:
         reason = node.annotations.get(END_MESSAGE_ANNOTATION)
-        message = f"{effect.external_ref} ended before its agent connected" + (f": {reason}" if reason else "")
+        message = f"{effect.external_ref} terminated before its agent connected" + (f": {reason}" if reason else "")
         code = node.annotations.get(END_CODE_ANNOTATION, "TERMINATED")
         return LaunchFailure(code, reason or message, message, accepted=True)
     since, last_attempt_at = status.unreachable_since, effect.started_at or 0.0
