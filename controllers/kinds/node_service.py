@@ -1,4 +1,4 @@
-"""Node service: creates its job on every node that it selects, and lets a change reach a few nodes at a time."""
+"""Reconciles a node service: creates its job on every selected node, and rolls out changes a few nodes at a time."""
 
 from __future__ import annotations
 
@@ -45,19 +45,19 @@ from rmctl.resources.validation import Invalid
 from rmctl.store.specs.generations import record_images
 
 VERSION_LABEL = "rmctl/version"
-"""The label of a job with the version of its service that it has."""
+"""The job label that records which version of its service the job has."""
 MOST_LISTED = 20
 
 
 @dataclass(frozen=True)
 class ServiceView:
-    """`nodes` are those that it selects and whose agents have connected. `jobs` are its own, by name."""
+    """`nodes` are the selected nodes whose agents have connected. `jobs` are the service's jobs, keyed by name."""
 
     nodes: Sequence[Node] = ()
     jobs: Mapping[str, Job] = field(default_factory=dict)
     templates: Mapping[str, TemplateSpec] = field(default_factory=dict)
     used_templates: Sequence[Template] = ()
-    """The resources behind `templates`."""
+    """The resources that `templates` was read from."""
     change: Change = field(default_factory=Change)
 
 
@@ -100,40 +100,40 @@ class NodeServiceController:
 def _reconcile(service: NodeService, view: ServiceView, now: float) -> Decision:
     finalizers = None if JOBS_FINALIZER in service.finalizers else (*service.finalizers, JOBS_FINALIZER)
     try:
-        made = expand_service(service.name, service.spec, view.templates)
+        expected = expand_service(service.name, service.spec, view.templates)
     except Invalid as invalid:
         return Decision(_with_conditions(service, service.status, view, str(invalid)), finalizers=finalizers)
-    return replace(_roll_out(service, view, made, now), finalizers=finalizers)
+    return replace(_roll_out(service, view, expected, now), finalizers=finalizers)
 
 
 def _deleting(service: NodeService, view: ServiceView) -> Decision:
-    """Delete every job; each stops its instance first. The service goes once no job is left."""
-    left = len(view.jobs)
-    message = deletion.progress(f"{counted(left, 'job')} left to stop" if left else "")
+    """Delete every job; each stops its instance first. The service is removed once no jobs remain."""
+    remaining = len(view.jobs)
+    message = deletion.progress(f"{counted(remaining, 'job')} left to stop" if remaining else "")
     status = service.status.model_copy(update={"conditions": (condition("Ready", False, "Deleting", message),)})
-    if left:
+    if remaining:
         return Decision(status, children=tuple(Delete(job.ref) for job in view.jobs.values() if not job.deleting))
     return Decision(status, finalizers=tuple(name for name in service.finalizers if name != JOBS_FINALIZER))
 
 
-def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: float) -> Decision:
-    """A job has the version that its label names."""
-    version = version_of(made)
+def _roll_out(service: NodeService, view: ServiceView, expected: Expected, now: float) -> Decision:
+    """Create, update and delete jobs for the next batch. Each job's version is read from its label."""
+    version = version_of(expected)
     nodes = {job_name_on(service.name, node.name): node for node in view.nodes}
     members = [_member(service, name, node, view.jobs.get(name), version) for name, node in nodes.items()]
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
     policy = policy_of(
-        service, view.change, ((spec, made.spec.model_copy(update={"node": spec.node})) for spec in outdated)
+        service, view.change, ((spec, expected.spec.model_copy(update={"node": spec.node})) for spec in outdated)
     )
     batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
-    images = pin_service(service, made.spec, view.jobs.values(), view.change.restorable)
+    images = pin_service(service, expected.spec, view.jobs.values(), view.change.restorable)
     halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
     status = service.status.model_copy(
         update={
             "rollout": ServiceRollout.of(batch.progress, updating=awaited, failed="" if halt is None else halt.message),
             "updated": sum(member.state == "ready" for member in members),
             "images": images,
-            "needs": _needs(service, made),
+            "needs": _needs(service, expected),
         }
     )
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
@@ -141,12 +141,12 @@ def _roll_out(service: NodeService, view: ServiceView, made: Expected, now: floa
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     written += tuple(job.name for job in current for pin in images if job.spec.image_digest != pin.digest)
     leaving = (Delete(job.ref) for name, job in view.jobs.items() if name not in nodes and not job.deleting)
-    applied = (_job_on(service, nodes[name], made, version, images) for name in written)
+    applied = (_job_on(service, nodes[name], expected, version, images) for name in written)
     children: tuple[Apply | Delete, ...] = (*applied, *leaving)
     return Decision(
         status,
         children=children,
-        texts=made.texts if children else {},
+        texts=expected.texts if children else {},
         events=_events(service, status, view),
         requeue_after=None if batch.next_check is None else max(batch.next_check - now, 0.0),
     )
@@ -161,7 +161,7 @@ def _member(service: NodeService, name: str, node: Node, job: Job | None, versio
 
 
 def _progress(service: NodeService) -> RolloutProgress:
-    """Version 0.1.0 stored only `updating` and `failed`."""
+    """Return the rollout's progress, converting from version 0.1.0, which stored only `updating` and `failed`."""
     stored = service.status.rollout
     if stored.is_active or not (stored.updating or stored.failed):
         return stored
@@ -170,17 +170,17 @@ def _progress(service: NodeService) -> RolloutProgress:
     return RolloutProgress(target=stored.target, awaited=awaited, halt=halt)
 
 
-def _job_on(service: NodeService, node: Node, made: Expected, version: str, images: Sequence[ImagePin]) -> Apply:
+def _job_on(service: NodeService, node: Node, expected: Expected, version: str, images: Sequence[ImagePin]) -> Apply:
     return Apply(
         Ref("job", job_name_on(service.name, node.name), PROJECT),
-        with_digest(document_on(made, node.name, node.spec.pool, service.generation), images),
-        labels={**made.labels, BUNDLE_LABEL: service.name, JOB_LABEL: node.name, VERSION_LABEL: version},
+        with_digest(document_on(expected, node.name, node.spec.pool, service.generation), images),
+        labels={**expected.labels, BUNDLE_LABEL: service.name, JOB_LABEL: node.name, VERSION_LABEL: version},
         finalizers=(INSTANCE_FINALIZER,),
     )
 
 
-def _needs(service: NodeService, made: Expected) -> Needs:
-    request = request_for(service.ref, made.spec, (), FleetView())
+def _needs(service: NodeService, expected: Expected) -> Needs:
+    request = request_for(service.ref, expected.spec, (), FleetView())
     return Needs(
         capacity_milli=request.amounts.capacity_milli,
         cores=request.amounts.cores,
@@ -190,16 +190,16 @@ def _needs(service: NodeService, made: Expected) -> Needs:
     )
 
 
-def version_of(made: Expected) -> str:
-    """Equal for two services whose nodes get the same job."""
-    return fingerprint(made.document)[:16]
+def version_of(expected: Expected) -> str:
+    """Return a hash that is equal for services that produce the same job."""
+    return fingerprint(expected.document)[:16]
 
 
 def _problem(job: Job | None) -> str:
-    """Why the job of a node does not run, without the name of the node."""
+    """Explain why a node's job is not running, without naming the node."""
     ready = None if job is None else conditions.find(job.status.conditions, "Ready")
     if job is None or ready is None:
-        return "starts"
+        return "is starting"
     about_node = job.blocker_for(ready.reason) if ready.reason in ("NoFit", "NodeSilent") else ""
     unschedulable = conditions.find(job.status.conditions, "Unschedulable")
     cause = unschedulable if ready.reason == "NoFit" and unschedulable and unschedulable.status == "True" else ready
@@ -215,12 +215,12 @@ def _with_conditions(
     held: int = 0,
     wait: str = "",
 ) -> NodeServiceStatus:
-    """Count the nodes, without those that are lost and those where somebody has stopped the job.
+    """Set the counts and conditions, ignoring lost nodes and nodes where the job was stopped manually.
 
-    `held` is the number of jobs that keep an older version for now, and `wait` what the rollout is waiting for.
+    `held` is the number of jobs still on an older version, and `wait` describes what the rollout is waiting for.
     """
-    there = [node for node in view.nodes if node.status.phase != "lost"]
-    jobs = {node.name: view.jobs.get(job_name_on(service.name, node.name)) for node in there}
+    live_nodes = [node for node in view.nodes if node.status.phase != "lost"]
+    jobs = {node.name: view.jobs.get(job_name_on(service.name, node.name)) for node in live_nodes}
     nodes = {name: job for name, job in jobs.items() if job is None or job.status.phase != "dormant"}
     down = [(name, job) for name, job in nodes.items() if job is None or job.deleting or not is_serving(job)]
     status = status.model_copy(
@@ -236,12 +236,14 @@ def _with_conditions(
     looping = _crash_looping(down, len(nodes))
     stopped = len(jobs) - len(nodes)
     ready = _ready(service, status, stalled, stopped=stopped, looping=looping is not None, held=held, wait=wait)
-    return status.model_copy(update={"conditions": tuple(one for one in (ready, stalled, looping) if one is not None)})
+    return status.model_copy(
+        update={"conditions": tuple(candidate for candidate in (ready, stalled, looping) if candidate is not None)}
+    )
 
 
 def _crash_looping(down: Sequence[tuple[str, Job | None]], desired: int) -> Condition | None:
     for_nodes = ((name, conditions.find(job.status.conditions, "CrashLooping")) for name, job in down if job)
-    looping = [name for name, found in for_nodes if found is not None and found.status == "True"]
+    looping = [name for name, crash_loop in for_nodes if crash_loop is not None and crash_loop.status == "True"]
     if not looping:
         return None
     return condition(
@@ -271,25 +273,25 @@ def _ready(
     desired, running = status.desired, status.running
     if stalled is not None and stalled.reason == "InvalidSpec":
         return condition("Ready", False, "InvalidSpec", stalled.message)
-    first = "".join(f"; {one.node}: {one.reason}" for one in status.waiting[:1])
+    first = "".join(f"; {waiting.node}: {waiting.reason}" for waiting in status.waiting[:1])
     others = desired - running - 1
-    more = f"; {counted(others, 'more node')} wait{'s' * (others == 1)}" if others > 0 else ""
+    more = f"; {counted(others, 'more node')} waiting" if others > 0 else ""
     if stalled is not None:
-        left = f"; {counted(held, 'node')} left as before" if held else ""
-        return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{left}")
+        not_updated = f"; {counted(held, 'node')} not updated" if held else ""
+        return condition("Ready", False, "RolloutFailed", f"failed on {status.rollout.failed}{not_updated}")
     if running < desired:
         reason = "CrashLooping" if looping else "Starting"
-        return condition("Ready", False, reason, f"{running} of {counted(desired, 'node')}{first}{more}")
+        return condition("Ready", False, reason, f"is running on {running} of {counted(desired, 'node')}{first}{more}")
     if status.updated < desired or status.rollout.is_active:
         updated = f"{status.updated} of {counted(desired, 'node')} updated"
         return condition("Ready", False, "RollingOut", f"{updated}; {wait}" if wait else updated)
     if stopped:
         return condition(
-            "Ready", True, "AllRunning", f"runs on {counted(desired, 'node')}, and is stopped on {stopped}"
+            "Ready", True, "AllRunning", f"is running on {counted(desired, 'node')} and stopped on {stopped}"
         )
     if not desired:
-        return condition("Ready", True, "AllRunning", f"no node is selected by {_selection(service)}")
-    return condition("Ready", True, "AllRunning", f"runs on {counted(desired, 'node')}")
+        return condition("Ready", True, "AllRunning", f"no nodes match {_selection(service)}")
+    return condition("Ready", True, "AllRunning", f"is running on {counted(desired, 'node')}")
 
 
 def _selection(service: NodeService) -> str:
@@ -304,5 +306,5 @@ def _events(service: NodeService, status: NodeServiceStatus, view: ServiceView) 
     before, after = service.status.rollout, status.rollout
     if before.target not in ("", after.target) and view.jobs:
         pace = f"{service.spec.update.max_unavailable} at a time"
-        return (Event("RolloutStarted", f"a new version for {counted(status.desired, 'node')}, {pace}"),)
+        return (Event("RolloutStarted", f"rolling out a new version to {counted(status.desired, 'node')}, {pace}"),)
     return rollout_events(before, after)

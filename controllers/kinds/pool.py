@@ -1,4 +1,4 @@
-"""Pool: adds up the capacity of its nodes and the claims on it, and reports shortages."""
+"""Reconciles a pool: totals its nodes' capacity and allocations, and reports shortages."""
 
 from __future__ import annotations
 
@@ -41,42 +41,42 @@ from rmctl.store.catalogs import drop as drop_catalogs
 Notice = TypeVar("Notice", Reclaim, Recommendation)
 MAX_NAMED_TYPES = 3
 HELD_SECONDS = 60.0
-"""How often a pool under the brake is reconciled if nothing wakes it."""
+"""Polling interval while the pool's brake is engaged."""
 
 
 COMING = ("prospective", "booting")
-"""Phases of nodes whose machines have yet to come."""
+"""Phases of nodes whose instances are still being provisioned."""
 NO_STOCK = frozenset({"NO_CAPACITY", "SUBNET_FULL", "NOT_OFFERED", "QUOTA", "RECLAIMED"})
-"""Codes of refusals that say that a provider has no machine to give."""
+"""Error codes that mean the provider has insufficient capacity."""
 DEGRADED_BY_CODE = {UNREACHABLE: "Unreachable", THROTTLED: "Throttled", BOOT_TIMEOUT: "BootTimeout"}
 DEGRADED = {
     "TerminateFailed": "is not terminating instances, which may still be billed",
-    "BadCredentials": "is refusing the server's credentials",
+    "BadCredentials": "is rejecting the server's credentials",
     "Unreachable": "is not responding",
     "Throttled": "is throttling the server's calls",
     "BootTimeout": "launched an instance that did not join",
     "OutOfStock": "has insufficient capacity",
 }
-"""Reasons of ProviderDegraded, the gravest first."""
+"""ProviderDegraded reasons, most severe first."""
 
 
 @dataclass(frozen=True)
 class PoolView:
     nodes: Sequence[Node] = ()
     claimed: float = 0.0
-    """The vCPU of all claims on its nodes."""
+    """Total vCPUs allocated on the pool's nodes."""
     waiting_jobs: int = 0
     strangers: Sequence[str] = ()
-    """Criteria that its ranking names and no plugin provides."""
+    """Ranking criteria that no plugin provides."""
     clouds: frozenset[str] = frozenset()
-    """The kinds of tiers whose machines this server can start."""
+    """The tier kinds for which this server can launch instances."""
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
     sold_out: Sequence[SoldOut] = ()
     costs: Mapping[str, TierCost] = field(default_factory=dict)
-    """By tier."""
+    """Keyed by tier name."""
     spares: SparePool | None = None
     recommendations: Sequence[Recommendation] = ()
-    """The rebalance recommendations that are in force."""
+    """The active rebalance recommendations."""
 
     @property
     def supply(self) -> Supply:
@@ -114,15 +114,16 @@ class PoolController:
         fixed = resource.spec.fixed_tier
         silent = mass_failure(view.nodes, facts.now)
         unhealthy_nodes = unhealthy(view.nodes)
-        home = "" if fixed is None else fixed.name
+        default_tier = "" if fixed is None else fixed.name
         cap = sum(_vcpu(node, "cap") for node in view.nodes)
         reclaims = _reclaims(resource, view.nodes, facts.now)
         recommendations = _within_hour((*resource.status.recommendations, *view.recommendations), facts.now)
         tiers = tuple(
-            _tier(tier, view, home, _last_refusal(resource, tier, view, facts.now)) for tier in resource.spec.tiers
+            _tier(tier, view, default_tier, _last_refusal(resource, tier, view, facts.now))
+            for tier in resource.spec.tiers
         )
         troubles = _troubles(resource, view, tiers)
-        found = (
+        pool_conditions = (
             *_conditions(resource, view, silent, unhealthy_nodes, troubles.values()),
             *_provider_state(resource, troubles),
             *_churn(resource, reclaims, recommendations),
@@ -131,7 +132,7 @@ class PoolController:
         )
         status = PoolStatus(
             observed_generation=resource.generation,
-            conditions=found,
+            conditions=pool_conditions,
             node_count=len(view.nodes),
             live_spares=0 if view.spares is None else view.spares.status.ready,
             spare_target=0 if view.spares is None else view.spares.status.target,
@@ -144,10 +145,10 @@ class PoolController:
             reclaims=reclaims,
             recommendations=recommendations,
         )
-        checks = [one.at + HOUR - facts.now for one in reclaims]
+        checks = [reclaim.at + HOUR - facts.now for reclaim in reclaims]
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
-        checks += [one.until - facts.now for one in view.sold_out]
-        checks += [_refused_at(one.refused) + HOUR - facts.now for one in tiers if one.refused is not None]
+        checks += [entry.until - facts.now for entry in view.sold_out]
+        checks += [_refused_at(tier.refused) + HOUR - facts.now for tier in tiers if tier.refused is not None]
         checks += [HELD_SECONDS] if silent.exceeds(resource.spec.brake) else []
         changed = resource.generation != resource.status.observed_generation
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
@@ -155,7 +156,7 @@ class PoolController:
 
 
 def _reclaims(pool: Pool, nodes: Iterable[Node], now: float) -> tuple[Reclaim, ...]:
-    """The machines that their provider took away within the last hour, also if their nodes were deleted since."""
+    """Return the instances reclaimed in the last hour, including those whose nodes have since been deleted."""
     known = {reclaim.node for reclaim in pool.status.reclaims}
     ends = ((node, _ended_at(node)) for node in nodes if is_reclaimed(node) and node.name not in known)
     new = (Reclaim(node=node.name, at=at) for node, at in ends if at is not None)
@@ -163,13 +164,13 @@ def _reclaims(pool: Pool, nodes: Iterable[Node], now: float) -> tuple[Reclaim, .
 
 
 def _ended_at(node: Node) -> float | None:
-    """When the node was lost, or else when rmctl terminated its instance ahead of the provider."""
+    """Return when the node was lost or, failing that, when rmctl terminated it ahead of the provider."""
     terminate = node.status.terminate
     return node.status.lost_at or (None if terminate is None else terminate.issued_at)
 
 
 def _within_hour(notices: Iterable[Notice], now: float) -> tuple[Notice, ...]:
-    """Oldest first, without duplicates."""
+    """Return the last hour's notices, oldest first and without duplicates."""
     recent = {(notice.at, notice.node): notice for notice in notices if now < notice.at + HOUR}
     return tuple(recent[key] for key in sorted(recent))
 
@@ -178,38 +179,40 @@ def _provider_state(pool: Pool, troubles: Mapping[str, str]) -> Iterable[Conditi
     if troubles:
         yield condition("ProviderDegraded", True, next(iter(troubles)), "; ".join(troubles.values()))
     elif conditions.find(pool.status.conditions, "ProviderDegraded") is not None:
-        yield condition("ProviderDegraded", False, "Recovered", "no provider is refusing or delaying this pool's calls")
+        yield condition(
+            "ProviderDegraded", False, "Recovered", "no provider is rejecting or delaying this pool's calls"
+        )
 
 
 def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff | None:
-    """The last order of a tier that the server's credentials did not allow. It counts beyond the pause that follows.
+    """Return the tier's last launch that was rejected for bad credentials. It is reported even after the backoff ends.
 
-    It is over once a later order has succeeded, or none was tried for an hour.
+    It clears once a later launch succeeds, or after an hour without an attempt.
     """
-    last = next((one.refused for one in pool.status.tiers if one.name == tier.name), None)
-    closed = [one for one in view.sold_out if one.tier == tier.name and one.code == "CREDENTIALS"]
-    if closed:
-        found = max(closed, key=lambda one: one.until)
-        last = BackOff(instance_type=found.instance_type, zone=found.place, until=found.until, reason=found.reason)
+    last = next((status.refused for status in pool.status.tiers if status.name == tier.name), None)
+    backoffs = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code == "CREDENTIALS"]
+    if backoffs:
+        latest = max(backoffs, key=lambda entry: entry.until)
+        last = BackOff(instance_type=latest.instance_type, zone=latest.place, until=latest.until, reason=latest.reason)
     if last is None or now >= _refused_at(last) + HOUR:
         return None
     return None if _last_launch(view, tier.name) > _refused_at(last) else last
 
 
 def _last_launch(view: PoolView, tier: str | None) -> float:
-    """When the provider last accepted a launch of the tier, or 0."""
+    """Return when the provider last accepted a launch in the tier, or 0."""
     machines = (node.status.machine for node in view.nodes if node.spec.tier == tier)
     return max((machine.booting_since or 0.0 for machine in machines if machine is not None), default=0.0)
 
 
 def _is_abandoned(node: Node) -> bool:
-    """Whether its launch has failed without a known instance. The node only remains in case one appears."""
+    """Return True if the node's launch failed without a known instance. The node remains in case one appears."""
     machine = node.status.machine
     return machine is not None and bool(machine.problem) and node.status.phase == "prospective"
 
 
 def _outage_is_over(node: Node, view: PoolView) -> bool:
-    """An abandoned launch keeps its last error until it is looked up again, which may take minutes."""
+    """Return True if a later launch succeeded. An abandoned launch keeps its stale error until its next lookup."""
     since = None if node.status.machine is None else node.status.machine.unreachable_since
     return since is not None and _is_abandoned(node) and _last_launch(view, node.spec.tier) > since
 
@@ -219,47 +222,47 @@ def _refused_at(refused: BackOff) -> float:
 
 
 def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[str, str]:
-    """Why clouds do not carry out orders of this pool, by reason of ProviderDegraded, the gravest first."""
-    found: dict[str, tuple[str, str]] = {}
+    """Return the pool's provider problems, keyed by ProviderDegraded reason, most severe first."""
+    problems: dict[str, tuple[str, str]] = {}
     kinds = {tier.name: tier.kind for tier in pool.spec.tiers}
     for entry in view.sold_out:
         if entry.code == UNREACHABLE and _last_launch(view, entry.tier) > entry.until - UNREACHABLE_BACKOFF_SECONDS:
             continue
         if entry.code in DEGRADED_BY_CODE and entry.tier in kinds:
-            found[DEGRADED_BY_CODE[entry.code]] = kinds[entry.tier], entry.reason
+            problems[DEGRADED_BY_CODE[entry.code]] = kinds[entry.tier], entry.reason
     unterminated = 0
     for node in view.nodes:
         trouble = None if node.status.machine is None else node.status.machine.trouble
         if trouble is not None and node.status.terminate is not None and node.status.provider_id:
             more = f" and {unterminated} more" if unterminated else ""
-            found["TerminateFailed"] = node.spec.provider, f"{node.status.provider_id}{more}: {trouble.message}"
+            problems["TerminateFailed"] = node.spec.provider, f"{node.status.provider_id}{more}: {trouble.message}"
             unterminated += 1
         elif trouble is not None and not _outage_is_over(node, view):
-            found[trouble.reason] = node.spec.provider, trouble.message
-    refusals = {one.name: one.refused.reason for one in tiers if one.refused is not None}
+            problems[trouble.reason] = node.spec.provider, trouble.message
+    refusals = {status.name: status.refused.reason for status in tiers if status.refused is not None}
     for tier in pool.spec.tiers:
-        short = [one for one in view.sold_out if one.tier == tier.name and one.code in NO_STOCK]
-        stock = Supply(view.catalogs, short)
+        shortages = [entry for entry in view.sold_out if entry.tier == tier.name and entry.code in NO_STOCK]
+        stock = Supply(view.catalogs, shortages)
         if tier.name in refusals:
-            found["BadCredentials"] = tier.kind, refusals[tier.name]
-        elif short and not any(stock.open_places(tier, shape.instance_type) for shape in stock.shapes(tier)):
-            found["OutOfStock"] = tier.kind, f"tier {tier.name}: {short[0].reason}"
+            problems["BadCredentials"] = tier.kind, refusals[tier.name]
+        elif shortages and not any(stock.open_places(tier, shape.instance_type) for shape in stock.shapes(tier)):
+            problems["OutOfStock"] = tier.kind, f"tier {tier.name}: {shortages[0].reason}"
     return {
-        reason: f"{found[reason][0]} {words}: {found[reason][1]}"
-        for reason, words in DEGRADED.items()
-        if reason in found
+        reason: f"{problems[reason][0]} {description}: {problems[reason][1]}"
+        for reason, description in DEGRADED.items()
+        if reason in problems
     }
 
 
 def _churn(pool: Pool, reclaims: Sequence[Reclaim], recommendations: Sequence[Recommendation]) -> Iterable[Condition]:
-    """A single recommendation is routine, and is not reported."""
+    """Yield the Churn condition. A single rebalance recommendation is routine and is not reported."""
     parts = []
     if reclaims:
-        names = ", ".join(dict.fromkeys(one.node for one in reclaims))
-        parts.append(f"{counted(len(reclaims), 'instance')} reclaimed by the provider within an hour: {names}")
+        names = ", ".join(dict.fromkeys(reclaim.node for reclaim in reclaims))
+        parts.append(f"{counted(len(reclaims), 'instance')} reclaimed by the provider in the last hour: {names}")
     if len(recommendations) > 1:
         names = ", ".join(dict.fromkeys(recommendation.node for recommendation in recommendations))
-        parts.append(f"{len(recommendations)} rebalance recommendations within an hour: {names}")
+        parts.append(f"{len(recommendations)} rebalance recommendations in the last hour: {names}")
     if parts:
         yield condition("Churn", True, "Reclaims" if reclaims else "Rebalance", "; ".join(parts))
     elif conditions.find(pool.status.conditions, "Churn") is not None:
@@ -267,7 +270,7 @@ def _churn(pool: Pool, reclaims: Sequence[Reclaim], recommendations: Sequence[Re
 
 
 def _spend(pool: Pool, view: PoolView) -> Spend | None:
-    """None for a pool that buys no machines."""
+    """Return the pool's hourly spend, or None if it launches no instances."""
     ceiling, costs = pool.spec.limits.spend_per_hour, view.costs.values()
     if ceiling is None and not costs:
         return None
@@ -275,29 +278,29 @@ def _spend(pool: Pool, view: PoolView) -> Spend | None:
     return Spend(per_hour=per_hour, ceiling=ceiling, unpriced=sum(cost.unpriced for cost in costs))
 
 
-def _tier(tier: Tier, view: PoolView, home: str, refused: BackOff | None) -> TierStatus:
-    """Nodes without a tier belong to the fixed one."""
-    mine = [node for node in view.nodes if (node.spec.tier or home) == tier.name]
-    launched = [node for node in mine if node.spec.provider != "agent" and not _is_abandoned(node)]
-    closed = (one for one in view.sold_out if one.tier == tier.name)
+def _tier(tier: Tier, view: PoolView, default_tier: str, refused: BackOff | None) -> TierStatus:
+    """Build a tier's status. Nodes without a tier belong to the fixed tier."""
+    nodes = [node for node in view.nodes if (node.spec.tier or default_tier) == tier.name]
+    launched = [node for node in nodes if node.spec.provider != "agent" and not _is_abandoned(node)]
+    backoffs = (entry for entry in view.sold_out if entry.tier == tier.name)
     return TierStatus(
         name=tier.name,
-        nodes=len(mine),
+        nodes=len(nodes),
         prospective=sum(node.status.phase in COMING for node in launched),
         max_nodes=tier.max_nodes,
         catalog=catalog_status(tier, view.catalogs),
-        free_capacity=round(sum(_vcpu(node, "free") for node in mine if not _is_abandoned(node)), 3),
+        free_capacity=round(sum(_vcpu(node, "free") for node in nodes if not _is_abandoned(node)), 3),
         price_per_hour=_price(tier, view),
         backoff=tuple(
-            BackOff(instance_type=one.instance_type, zone=one.place, until=one.until, reason=one.reason)
-            for one in closed
+            BackOff(instance_type=entry.instance_type, zone=entry.place, until=entry.until, reason=entry.reason)
+            for entry in backoffs
         ),
         refused=refused,
     )
 
 
 def _price(tier: Tier, view: PoolView) -> float | None:
-    """None for a tier that buys no machines."""
+    """Return the tier's hourly price, or None if it launches no instances."""
     return round(view.costs.get(tier.name, TierCost()).per_hour, 4) if tier.scale_out == "elastic" else None
 
 
@@ -313,58 +316,66 @@ def _conditions(
     unhealthy_nodes: Silence,
     troubles: Iterable[str],
 ) -> Iterable[Condition]:
-    waits = _waits(view.waiting_jobs)
-    closed = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind not in view.clouds]
-    later = f"; {_tiers([one.name for one in closed])} no machines: {_no_access(closed)}" if closed else ""
-    refused = "".join(f"; {text}" for text in _refused(view.sold_out))
+    waiting = _describe_waiting(view.waiting_jobs)
+    unconfigured = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind not in view.clouds]
+    notes = (
+        f"; {_tiers([tier.name for tier in unconfigured])} cannot launch instances: {_no_access(unconfigured)}"
+        if unconfigured
+        else ""
+    )
+    backoffs = "".join(f"; {text}" for text in _describe_backoffs(view.sold_out))
     if view.strangers:
-        gone = ", ".join(f'"{name}"' for name in view.strangers)
-        later += f"; its ranking names {gone}, which no plugin provides, so that it is ignored"
+        unknown = ", ".join(f'"{name}"' for name in view.strangers)
+        notes += f"; its ranking names {unknown}, which is ignored because no plugin provides it"
     reachable = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and tier.kind in view.clouds]
     open_tiers = [tier for tier in reachable if not tier.lacks_machine]
     obstacles = {tier.name: obstacle for tier in reachable if (obstacle := _obstacle(tier, view.supply))}
-    later += "".join(f"; tier {name} launches nothing: {obstacle}" for name, obstacle in obstacles.items())
-    also = later + "".join(f"; {text}" for text in troubles)
+    notes += "".join(f"; tier {name} cannot launch instances: {obstacle}" for name, obstacle in obstacles.items())
+    all_notes = notes + "".join(f"; {text}" for text in troubles)
     if not view.nodes and open_tiers:
         can_launch = any(tier.name not in obstacles for tier in open_tiers)
         state = "launches instances on demand" if can_launch else "cannot launch instances"
-        yield condition("Ready", True, "HasCapacity", f"has no nodes, and {state}{also}")
+        yield condition("Ready", True, "HasCapacity", f"has no nodes and {state}{all_notes}")
     elif view.nodes:
         nodes = [node for node in view.nodes if not _is_abandoned(node)]
         cap, abandoned = sum(_vcpu(node, "cap") for node in nodes), len(view.nodes) - len(nodes)
-        parts = [counted(len(nodes), "node"), f"{view.claimed:g} of {cap:g} vcpu claimed", *([waits] if waits else [])]
+        parts = [
+            counted(len(nodes), "node"),
+            f"{view.claimed:g} of {cap:g} vCPU claimed",
+            *([waiting] if waiting else []),
+        ]
         parts += [f"{abandoned} abandoned launch{'es' * (abandoned > 1)}"] if abandoned else []
-        yield condition("Ready", True, "HasCapacity", ", ".join(parts) + also)
+        yield condition("Ready", True, "HasCapacity", ", ".join(parts) + all_notes)
     else:
-        join = f"has no nodes: `rmctl node join NAME --pool {pool.name}` prints the command that adds one"
-        yield condition("Ready", False, "NoNodes", join + later)
-    if waits:
-        yield condition("CapacityShort", True, _shortage(pool, view, open_tiers), waits + later + refused)
+        join = f"has no nodes. Run `rmctl node join NAME --pool {pool.name}` to get a join command"
+        yield condition("Ready", False, "NoNodes", join + notes)
+    if waiting:
+        yield condition("CapacityShort", True, _shortage(pool, view, open_tiers), waiting + notes + backoffs)
     elif conditions.find(pool.status.conditions, "CapacityShort") is not None:
-        yield condition("CapacityShort", False, "HasCapacity", "no job waits")
+        yield condition("CapacityShort", False, "HasCapacity", "no jobs are waiting")
     held = []
     if silent.exceeds(pool.spec.brake):
-        held.append(f"{silent.describe(pool.name)}: none counts as lost until fewer are")
+        held.append(f"{silent.describe(pool.name)}: none will be declared lost until some recover")
     if unhealthy_nodes.exceeds(pool.spec.brake):
-        held.append(f"{unhealthy_nodes.describe(pool.name)}: none is replaced until fewer are")
+        held.append(f"{unhealthy_nodes.describe(pool.name)}: none will be replaced until some recover")
     if held:
-        yield condition("RemediationHeld", True, "MassLoss", f"{'; '.join(held)}. Check what these nodes share")
+        yield condition("RemediationHeld", True, "MassLoss", f"{'; '.join(held)}. Look for a common cause")
     elif conditions.find(pool.status.conditions, "RemediationHeld") is not None:
-        yield condition("RemediationHeld", False, "NodesBack", "lost and unhealthy nodes are replaced")
+        yield condition("RemediationHeld", False, "NodesBack", "replacement of lost and unhealthy nodes has resumed")
 
 
 def _obstacle(tier: Tier, supply: Supply) -> str:
-    """Why the tier cannot launch anything. The short wait for a new tier's catalog does not count."""
+    """Return why the tier cannot launch anything, ignoring the short wait for a new tier's catalog."""
     return "" if supply.catalog(tier).awaits and not tier.lacks_machine else supply.obstacle(tier)
 
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
-    """Why no tier buys machines for the jobs that wait, if all have a reason that does not depend on the job."""
+    """Return the CapacityShort reason: the first tier's if every tier has a job-independent one, otherwise NoFit."""
     policy = policy_of(pool.spec, supply=view.supply)
     reasons = []
     for tier in tiers:
         nodes = sum(node.spec.tier == tier.name for node in view.nodes)
-        shapes = next(one.shapes for one in policy.tiers if one.name == tier.name)
+        shapes = next(candidate.shapes for candidate in policy.tiers if candidate.name == tier.name)
         if tier.max_nodes is not None and nodes >= tier.max_nodes:
             reasons.append("AtMaxNodes")
         elif shapes and all(shape.closed for shape in shapes):
@@ -372,29 +383,29 @@ def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> str:
     return reasons[0] if reasons and len(reasons) == len(tiers) else "NoFit"
 
 
-def _waits(jobs: int) -> str:
-    return "" if not jobs else f"{counted(jobs, 'job')} wait" + "s" * (jobs == 1)
+def _describe_waiting(jobs: int) -> str:
+    return "" if not jobs else f"{counted(jobs, 'job')} waiting"
 
 
-def _no_access(closed: Sequence[Tier]) -> str:
-    kinds = dict.fromkeys(tier.kind for tier in closed)
-    return f"the settings of the server have no {' and no '.join(f'[{kind}]' for kind in kinds)}"
+def _no_access(tiers: Sequence[Tier]) -> str:
+    kinds = dict.fromkeys(tier.kind for tier in tiers)
+    return f"the server settings have no {' or '.join(f'[{kind}]' for kind in kinds)} section"
 
 
-def _refused(places: Sequence[SoldOut]) -> Iterator[str]:
-    """One text per tier and kind of failure, since a tier may have hundreds of entries."""
+def _describe_backoffs(entries: Sequence[SoldOut]) -> Iterator[str]:
+    """Yield one message per tier and failure kind, since a tier may have hundreds of entries."""
     groups: dict[tuple[str, str], list[SoldOut]] = {}
-    for entry in places:
+    for entry in entries:
         if entry.code != SKIPPED:
             groups.setdefault((entry.tier, entry.code or entry.reason), []).append(entry)
     for (tier, _), group in groups.items():
         types = sorted({entry.instance_type or "all types" for entry in group})
-        what = ", ".join(types) if len(types) <= MAX_NAMED_TYPES else f"{len(types)} instance types"
+        avoided = ", ".join(types) if len(types) <= MAX_NAMED_TYPES else f"{len(types)} instance types"
         names = " and ".join(dict.fromkeys(entry.place for entry in group if entry.place))
         first = min(group, key=lambda entry: entry.until)
         until = rfc3339(float(int(first.until)))
-        yield f"tier {tier} is avoiding {what}{names and f' in {names}'} until {until}: {first.reason}"
+        yield f"tier {tier} is avoiding {avoided}{names and f' in {names}'} until {until}: {first.reason}"
 
 
 def _tiers(names: Sequence[str]) -> str:
-    return f"tier {names[0]} has" if len(names) == 1 else f"tiers {', '.join(names)} have"
+    return f"tier {names[0]}" if len(names) == 1 else f"tiers {', '.join(names)}"

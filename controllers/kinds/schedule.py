@@ -1,6 +1,6 @@
-"""Schedule: reconciles the resources in `spec.wakes` at its instants.
+"""Reconciles a schedule, which enqueues the resources in `spec.wakes` at its scheduled times.
 
-Instants that passed while no server ran are made up for once.
+Runs that were missed while the server was down are coalesced into one.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ class ScheduleController:
     kind = "schedule"
 
     def observe(self, resource: Schedule, reader: FleetReader) -> tuple[Ref, ...]:
-        """The resources in `spec.wakes` that exist."""
-        named = [ref_of(resolve(one.kind), one.key, resource.project) for one in resource.spec.wakes]
-        return tuple(ref for ref in named if reader.find(ref) is not None)
+        """Return the resources in `spec.wakes` that exist."""
+        refs = [ref_of(resolve(target.kind), target.key, resource.project) for target in resource.spec.wakes]
+        return tuple(ref for ref in refs if reader.find(ref) is not None)
 
     def decide(self, resource: Schedule, view: tuple[Ref, ...], facts: Facts) -> Decision:
         spec, status = resource.spec, resource.status
-        same = status.observed_generation == resource.generation
-        planned = status.next_run_at if same else None
+        is_unchanged = status.observed_generation == resource.generation
+        planned = status.next_run_at if is_unchanged else None
         due = planned is not None and planned <= facts.now
         if planned is None or due:
             planned = next_time(spec.cron, spec.time_zone, facts.now)
         missing = len(spec.wakes) - len(view)
         absent = f"; {missing} of {len(spec.wakes)} not found" if missing else ""
-        message = f"runs at {rfc3339(planned)}, and reconciles {counted(len(view), 'resource')}{absent}"
+        message = f"next run at {rfc3339(planned)} will reconcile {counted(len(view), 'resource')}{absent}"
         return Decision(
             ScheduleStatus(
                 next_run_at=planned,

@@ -1,6 +1,6 @@
-"""Template: validated when it is applied, and ready once the jobs that use it have received that generation.
+"""Reconciles a template, which is validated on apply and becomes ready once its jobs have its current generation.
 
-The write itself wakes the bundles and node services that use it, and they wake the template as their rollouts proceed.
+Writing a template enqueues the bundles and node services that use it. They enqueue it as their rollouts progress.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class TemplateController:
     kind = "template"
 
     def observe(self, resource: Template, reader: FleetReader) -> Users:
-        """No users once the generation has been ready: their later rollouts are not about this template."""
+        """Return the template's users, or none once it is ready, since later rollouts are unrelated to it."""
         ready = conditions.find(resource.status.conditions, "Ready")
         if ready is not None and (ready.status, ready.observed_generation) == ("True", resource.generation):
             return ()
@@ -37,9 +37,9 @@ class TemplateController:
 
     def decide(self, resource: Template, view: Users, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
         unfinished = [user for user in view if stage_of(user, resource) != "done"]
-        going = [user for user in unfinished if stage_of(user, resource) != "paused"]
-        rolling = [user for user in going if stage_of(user, resource) == "rolling"]
-        paused = () if going else tuple(str(user.ref) for user in unfinished)
+        unpaused = [user for user in unfinished if stage_of(user, resource) != "paused"]
+        rolling = [user for user in unpaused if stage_of(user, resource) == "rolling"]
+        paused = () if unpaused else tuple(str(user.ref) for user in unfinished)
         status = TemplateStatus(
             observed_generation=resource.generation,
             conditions=_conditions(resource, unfinished, paused),
@@ -63,8 +63,8 @@ def _conditions(template: Template, unfinished: Users, paused: Sequence[str]) ->
     for user in unfinished:
         if stage_of(user, template) == "halted" and user.status.rollout.halt is not None:
             problem = f"the rollout of {user.ref} has halted: {user.status.rollout.halt.message}"
-            advice = f"{problem}. Apply a fix, or go back with `rmctl undo {template.ref}`"
+            advice = f"{problem}. Apply a fix, or roll back with `rmctl undo {template.ref}`"
             return condition("Ready", False, "RollingOut", problem), condition("Stalled", True, "RolloutFailed", advice)
     more = f" and {len(unfinished) - 1} more" if len(unfinished) > 1 else ""
-    pause = f"; paused after the canary: `rmctl promote {paused[0]}` continues" if paused else ""
+    pause = f"; paused after the canary: run `rmctl promote {paused[0]}` to continue" if paused else ""
     return (condition("Ready", False, "RollingOut", f"is being rolled out to {unfinished[0].ref}{more}{pause}"),)

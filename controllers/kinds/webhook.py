@@ -1,4 +1,4 @@
-"""Webhook: an address that receives deliveries; the API takes them, and this controller reports the address."""
+"""Reconciles a webhook by reporting its URL. The API server receives the deliveries."""
 
 from __future__ import annotations
 
@@ -15,6 +15,6 @@ class WebhookController:
         return None
 
     def decide(self, resource: Webhook, view: None, facts: Facts) -> Decision:  # noqa: ARG002  the time does not matter
-        message = f"takes deliveries at /webhooks/{resource.project}/{resource.name}"
+        message = f"is accepting deliveries at /webhooks/{resource.project}/{resource.name}"
         ready = condition("Ready", True, "Receiving", message)
         return Decision(resource.status.model_copy(update={"conditions": (ready,)}))

@@ -39,7 +39,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.explain.explanation import no_machines, own_ports, own_reservations
 from rmctl.placement.explain.trace import FIRST_RANKED, drawn, summary
-from rmctl.placement.result import NO_CAPACITY, after_lost_races
+from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job import Job
@@ -63,6 +63,12 @@ PASSING = frozenset({"schedulable", "fits", "ports", "exclusive"})
 """Filters that a node may pass later without any change to the job."""
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup waits for its primary's first placement attempt, unless it is enqueued sooner."""
+PLACEMENT_FAILURES = {
+    NO_CAPACITY: "is unschedulable: no node in its pool fits",
+    NOT_ADMITTED: "is unschedulable: a placement plugin rejected it",
+}
+"""PlacementFailed messages by the placer's code. They omit details so that repeated events can be deduplicated."""
+NO_NODE_CAN_START = "is unschedulable: every node that fits has rejected its start"
 
 
 class _Failure(NamedTuple):

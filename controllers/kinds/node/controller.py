@@ -277,7 +277,7 @@ def report_readiness(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def enqueue_dependents(builder: DecisionBuilder) -> DecisionBuilder:
-    """Enqueue dependents: jobs report their node's state, and a pool counts its silent, unhealthy and retained nodes."""
+    """Enqueue the resources whose status depends on this node, such as its jobs, its pool and its drain."""
     node, view, status = builder.node, builder.view, builder.status
     pool, concerns_jobs = Ref("pool", node.spec.pool), _concerns_jobs(node, view, status)
     refs = [pool] if concerns_jobs or (status.unhealthy is None) != (node.status.unhealthy is None) else []

@@ -117,11 +117,11 @@ def _is_unreachable(effect: EffectRecord) -> bool:
 
 
 def _reason_to_withdraw(node: Node, view: LaunchView, effect: EffectRecord, tier: Tier, age_seconds: float) -> str:
-    """Why an open launch is abandoned although the provider is not to blame, or ""."""
+    """Return why a pending launch should be abandoned through no fault of the provider, or an empty string."""
     if age_seconds >= tier.provision_timeout_seconds:
         return f"the launch was not sent within {format_duration(tier.provision_timeout_seconds)}"
     launched_for_jobs = node.spec.tier is not None and node.spec.spare is None
-    return "no job is waiting for it any more" if effect.error and launched_for_jobs and not view.has_claims else ""
+    return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_claims else ""
 
 
 def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> Launch:
@@ -133,30 +133,32 @@ def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatu
         return Launch("prospective", status, ready, cancel=() if effect.cancelled else (effect.key,))
     if effect.state != "applied":
         error = f": {effect.error}" if effect.error else ""
-        return _waiting("prospective", status, tier, f"its machine is being started{error}", now)
+        return _waiting("prospective", status, tier, f"its instance is starting{error}", now)
     if effect.cancelled or ENDED_ANNOTATION in node.annotations:
         return Launch("booting", status, failed, terminate=Terminate(issued_at=now, reason=status.problem))
-    return _waiting("booting", status, tier, f"{effect.external_ref} boots", now)
+    return _waiting("booting", status, tier, f"{effect.external_ref} is booting", now)
 
 
 def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str, now: float) -> Launch:
-    """Jobs leave at the provision timeout. The agent may still connect until the end of the startup grace."""
+    """Report a launch in progress. Jobs leave at the provision timeout; the agent may connect until the grace ends."""
     timeout_at = status.ordered_at + tier.provision_timeout_seconds
     grace_ends_at = status.ordered_at + tier.startup_grace_seconds
     expired = now >= grace_ends_at
     deadline = timeout_at if now < timeout_at else grace_ends_at
-    then = "any jobs on it are placed elsewhere then" if now < timeout_at else "the machine is terminated then"
+    consequence = "its jobs will be rescheduled" if now < timeout_at else "the instance will be terminated"
     return Launch(
         phase,
         status,
-        _not_ready("Booting", f"{progress}, until {rfc3339(float(int(deadline)))} at the latest; {then}"),
-        terminate=Terminate(issued_at=now, reason="startup grace: its agent never connected") if expired else None,
+        _not_ready("Booting", f"{progress}; unless it connects by {rfc3339(float(int(deadline)))}, {consequence}"),
+        terminate=Terminate(issued_at=now, reason="startup grace expired: its agent never connected")
+        if expired
+        else None,
         next_check=deadline if now < deadline else None,
     )
 
 
 def _with_problem(status: MachineStatus, problem: str) -> MachineStatus:
-    """The first problem stays, so that a launch fails only once."""
+    """Record a problem unless there already is one, so that a launch fails only once."""
     return status if status.problem else status.model_copy(update={"problem": problem})
 
 

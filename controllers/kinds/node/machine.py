@@ -1,4 +1,4 @@
-"""Facts about a node's cloud instance that its launch, its idleness and its termination all need."""
+"""Helpers for a node's cloud instance, shared by launch, idle handling and termination."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ TROUBLES: Mapping[str | None, Literal["BadCredentials", "Unreachable", "Throttle
     "UNKNOWN": "Unreachable",
     "THROTTLED": "Throttled",
 }
-"""By the code of an effect that is still open."""
+"""Maps the error code of an unfinished effect to a trouble reason."""
 REMOVED_TIER = Tier(name="none", kind="aws", scale_out="elastic")
 
 
 def is_ordered(node: Node) -> bool:
-    """Whether rmctl launches and terminates the node's instance."""
+    """Return True if rmctl launches and terminates the node's instance."""
     return node.spec.provider != "agent"
 
 
 def tier_of(node: Node, pool: PoolSpec | None) -> Tier:
-    """If the pool no longer has the node's tier, the default timeouts apply."""
+    """Return the node's tier, or a placeholder with default timeouts if the tier was removed from the pool."""
     return (pool.tier(node.spec.tier or "") if pool is not None else None) or REMOVED_TIER
 
 
 def shape_of(node: Node, pool: PoolSpec | None) -> InstanceShape | None:
-    """The instance type as it was planned; None for a node that joined on its own."""
+    """Return the planned instance type, or None for a self-registered node."""
     instance = description_of(node, pool)
     return None if instance is None else instance.shape
 
@@ -45,25 +45,25 @@ def provider_id(effects: Effects) -> str | None:
 
 
 def is_gone(effects: Effects) -> bool:
-    """Whether the instance is known not to exist."""
+    """Return True if the instance is known not to exist."""
     return LAUNCH_KEY not in effects or is_refused(effects) or terminated_at(effects) is not None
 
 
 def is_refused(effects: Effects) -> bool:
-    """Whether the launch left no instance. An agent may still have connected before its instance ended."""
+    """Return True if the launch left no instance. An agent may still have connected before the instance ended."""
     launch = effects.get(LAUNCH_KEY)
     return launch is not None and launch.state == "rejected"
 
 
 def ended_at(effects: Effects, *, has_connected: bool) -> float | None:
-    """When the node's instance was known to be gone. It may have run jobs while its launch was still unconfirmed."""
+    """Return when the instance was known to be gone. It may have run jobs while its launch was unconfirmed."""
     if has_connected and is_refused(effects):
         return effects[LAUNCH_KEY].completed_at
     return terminated_at(effects)
 
 
 def terminated_at(effects: Effects) -> float | None:
-    """When the provider confirmed the termination."""
+    """Return when the provider confirmed the termination."""
     termination = last_termination(effects.values())
     if termination is None or termination.state != "applied":
         return None
@@ -71,7 +71,7 @@ def terminated_at(effects: Effects) -> float | None:
 
 
 def with_trouble(node: Node, status: MachineStatus | None, effects: Effects) -> MachineStatus | None:
-    """Record why the launch or the termination is still open."""
+    """Record why the launch or termination has not completed."""
     trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(last_termination(effects.values()))
     if status is None and trouble is None:
         return None
@@ -91,5 +91,5 @@ def _termination_trouble(effect: EffectRecord | None) -> Trouble | None:
 
 
 def _keeps_failing(effect: EffectRecord) -> bool:
-    """A single failed call is routine."""
+    """Return True if the effect has failed repeatedly. A single failed call is routine."""
     return not effect.final and effect.attempts > 1 and bool(effect.code)

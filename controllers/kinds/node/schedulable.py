@@ -1,4 +1,4 @@
-"""Whether a node takes new jobs, and the reasons if not."""
+"""Determines whether a node is schedulable, and if not, why."""
 
 from __future__ import annotations
 
@@ -13,72 +13,75 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING
 
 Reason = tuple[str, str]
-"""The reason in the words of the placer, and who set it: empty for this controller."""
+"""The reason as the placer reports it, and its source, which is empty for this controller."""
 WRITTEN = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated")
-"""Reasons whose rows this controller adds and removes. The row of a cordon is written together with the spec."""
+"""Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 
 
 def unschedulable_reasons(
     node: Node,
     facts: NodeFacts | None,
-    life: Liveness,
+    liveness: Liveness,
     *,
     unhealthy: bool = False,
     terminating: bool = False,
     late: bool = False,
 ) -> tuple[Reason, ...]:
-    """The reasons that follow from the node itself, in a fixed order.
+    """Return the reasons that derive from the node itself, in a fixed order.
 
-    A machine takes jobs from when it is ordered, but not while it is `late`.
+    An instance accepts jobs as soon as it is launched, but not while it is `late`.
     """
-    found: list[Reason] = []
-    if life.phase in ("silent", "lost") or late:
-        found.append(("unreachable", ""))
+    reasons: list[Reason] = []
+    if liveness.phase in ("silent", "lost") or late:
+        reasons.append(("unreachable", ""))
     if facts is None and not is_ordered(node):
-        found.append(("no inventory", ""))
+        reasons.append(("no inventory", ""))
     if terminating:
-        found.append(("terminating", ""))
+        reasons.append(("terminating", ""))
     if unhealthy:
-        found.append(("unhealthy", ""))
+        reasons.append(("unhealthy", ""))
     if facts is not None and facts.inventory.problem:
-        found.append(("not ready", ""))
+        reasons.append(("not ready", ""))
     if node.spec.cordoned:
-        found.append(("cordoned", "spec"))
-    found += [(f"dedicated={taint.value}", "") for taint in node.spec.taints]
-    return tuple(found)
+        reasons.append(("cordoned", "spec"))
+    reasons += [(f"dedicated={taint.value}", "") for taint in node.spec.taints]
+    return tuple(reasons)
 
 
-def block_changes(wanted: tuple[Reason, ...], present: Sequence[NoSchedule], node: str) -> tuple[Block | Unblock, ...]:
-    """The rows to add and to remove so that they match `wanted`."""
-    own = {(row.reason, row.by) for row in present if _is_written(row.reason) and not row.by}
-    mine = [(reason, by) for reason, by in wanted if _is_written(reason)]
-    new = tuple(Block(node, reason, by) for reason, by in mine if (reason, by) not in own)
-    old = tuple(Unblock(node, reason, by) for reason, by in sorted(own - set(mine)))
+def block_changes(wanted: tuple[Reason, ...], current: Sequence[NoSchedule], node: str) -> tuple[Block | Unblock, ...]:
+    """Return the changes that make the stored rows match `wanted`."""
+    own = {(row.reason, row.by) for row in current if _is_managed(row.reason) and not row.by}
+    desired = [(reason, by) for reason, by in wanted if _is_managed(reason)]
+    new = tuple(Block(node, reason, by) for reason, by in desired if (reason, by) not in own)
+    old = tuple(Unblock(node, reason, by) for reason, by in sorted(own - set(desired)))
     return new + old
 
 
 def no_schedule_rows(
-    node: Node, wanted: tuple[Reason, ...], present: Sequence[NoSchedule], now: float
+    node: Node, wanted: tuple[Reason, ...], current: Sequence[NoSchedule], now: float
 ) -> tuple[NoSchedule, ...]:
-    """The rows for the status: the node's own first, then those that others set."""
-    since = {(row.reason, row.by): row.since for row in (*present, *node.status.no_schedule)}
-    mine = tuple(NoSchedule(reason=r, by=by, since=since.get((r, by), now)) for r, by in wanted)
-    others = [row for row in present if not _is_own(row)]
-    return (*mine, *sorted(others, key=lambda row: (row.reason, row.by)))
+    """Return the rows for the status: the node's own first, then those set by other controllers."""
+    since = {(row.reason, row.by): row.since for row in (*current, *node.status.no_schedule)}
+    own = tuple(NoSchedule(reason=r, by=by, since=since.get((r, by), now)) for r, by in wanted)
+    others = [row for row in current if not _is_own(row)]
+    return (*own, *sorted(others, key=lambda row: (row.reason, row.by)))
 
 
 def schedulable_condition(node: Node, rows: Sequence[NoSchedule], capacity: Mapping[str, Amount]) -> Condition:
-    """A drain or else the first row gives the reason.
+    """Return the Schedulable condition. A drain determines the reason; otherwise the first row does.
 
-    Without rows a node is still closed if it has less than is claimed.
+    A node without rows is still unschedulable if it is overcommitted.
     """
     if not rows:
-        over = [f"{a.reserved:g} of {a.cap:g} {name}" for name, a in capacity.items() if a.reserved > a.cap]
-        if over:
+        overcommitted = [f"{a.reserved:g} of {a.cap:g} {name}" for name, a in capacity.items() if a.reserved > a.cap]
+        if overcommitted:
             return condition(
-                "Schedulable", False, "Overclaimed", f"has less capacity than its jobs claim: {', '.join(over)}"
+                "Schedulable",
+                False,
+                "Overclaimed",
+                f"has less capacity than its jobs claim: {', '.join(overcommitted)}",
             )
-        return condition("Schedulable", True, "Open", "takes new jobs")
+        return condition("Schedulable", True, "Open", "is accepting new jobs")
     first = next((row for row in rows if row.reason == DRAINING), rows[0])
     reason, by = first.reason, first.by
     match reason.partition("="):
@@ -87,33 +90,38 @@ def schedulable_condition(node: Node, rows: Sequence[NoSchedule], capacity: Mapp
         case ("cordoned", _, _):
             why = f": {node.spec.cordon_reason}" if node.spec.cordon_reason else ""
             return condition(
-                "Schedulable", False, "Cordoned", f"is cordoned{why}. `rmctl uncordon {node.name}` allows new jobs"
+                "Schedulable",
+                False,
+                "Cordoned",
+                f"is cordoned{why}. Run `rmctl uncordon {node.name}` to allow new jobs",
             )
         case (reason, _, _) if reason == DRAINING:
-            opens = f"`rmctl uncordon {node.name}` ends that"
-            return condition("Schedulable", False, "Draining", f"takes no new jobs because of {by}. {opens}")
+            remedy = f"Run `rmctl uncordon {node.name}` to allow new jobs"
+            return condition("Schedulable", False, "Draining", f"is cordoned by {by}. {remedy}")
         case ("dedicated", _, tenant):
-            return condition("Schedulable", False, "Dedicated", f"takes only jobs of {tenant}")
+            return condition("Schedulable", False, "Dedicated", f"is dedicated to {tenant}")
         case ("terminating", _, _):
             return condition("Schedulable", False, "Terminating", "its machine is being terminated")
         case ("unhealthy", _, _):
-            return condition("Schedulable", False, "Unhealthy", "is unhealthy, and takes no new jobs for now")
+            return condition("Schedulable", False, "Unhealthy", "is unhealthy and is not accepting new jobs")
         case ("not ready", _, _):
-            return condition("Schedulable", False, "AgentFailed", "takes no new jobs: its agent cannot start any")
+            return condition(
+                "Schedulable", False, "AgentFailed", "is not accepting new jobs: its agent cannot start any"
+            )
         case ("no inventory", _, _):
             return condition("Schedulable", False, "NoInventory", "has not reported its capacity yet")
         case ("unreachable", _, _):
-            return condition("Schedulable", False, "Unreachable", "is unreachable: its agent sends no heartbeats")
+            return condition("Schedulable", False, "Unreachable", "is unreachable: its agent is not sending heartbeats")
         case _:
             return condition(
-                "Schedulable", False, "Closed", f"takes no new jobs: {reason}" + (f" ({by})" if by else "")
+                "Schedulable", False, "Closed", f"is not accepting new jobs: {reason}" + (f" ({by})" if by else "")
             )
 
 
 def _is_own(row: NoSchedule) -> bool:
-    """Whether this controller set the row, or the spec of the node did."""
-    return row.by == "spec" or (_is_written(row.reason) and not row.by)
+    """Return True if the row was set by this controller or by the node's spec."""
+    return row.by == "spec" or (_is_managed(row.reason) and not row.by)
 
 
-def _is_written(reason: str) -> bool:
+def _is_managed(reason: str) -> bool:
     return reason.partition("=")[0] in WRITTEN

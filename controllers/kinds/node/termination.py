@@ -1,4 +1,4 @@
-"""The reasons to terminate a node's instance, and the request, which is repeated until the instance is gone."""
+"""Decides when to terminate a node's instance, and retries the request until the instance is gone."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
 
 JOB_CHECK_SECONDS = 30.0
-"""The last job to leave enqueues its node. This check covers a crash."""
+"""Fallback polling interval in case of a crash. Normally the last job to leave enqueues its node."""
 
 
-def single_use_job(node: Node, here: Sequence[str]) -> str | None:
-    """The job for which this machine was launched; None for a machine that registered itself."""
+def single_use_job(node: Node, jobs: Sequence[str]) -> str | None:
+    """Return the single-use job that this instance was launched for, or None for a self-registered machine."""
     if node.spec.provider == "agent":
         return None
-    return node.status.single_use or next(iter(here), None)
+    return node.status.single_use or next(iter(jobs), None)
 
 
 def after_single_use(node: Node, job: str | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
-    """Request the termination once the single-use job has left and no claims remain."""
+    """Request termination once the single-use job has left and no allocations remain."""
     if node.status.terminate is not None or job is None or allocations:
         return node.status.terminate
     return Terminate(issued_at=now, reason=f"singleUse: {job} has left")
 
 
 def is_released(node: Node, drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
-    """Whether a drain has emptied a machine that registered itself. It is kept, and uncordoning opens it again."""
+    """Return True if a drain has emptied a self-registered machine. It keeps running, and can be uncordoned."""
     if node.spec.provider != "agent" or drain is None or drain.status.phase != "done":
         return False
     return drain.spec.when_empty == "terminate" and any(row.by == str(drain.ref) for row in blocks)
 
 
 def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocation], now: float) -> Terminate | None:
-    """Request the termination for a drain that is ready for it; a machine that registered itself is kept."""
+    """Request termination once a drain is ready for it. Self-registered machines are never terminated."""
     if node.spec.provider == "agent" or drain is None or not drain.runs or drain.spec.when_empty == "keep":
         return None
     if drain.status.phase != "terminating" or (allocations and not drain.ends_jobs(now)):
@@ -52,11 +52,11 @@ def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocatio
 def after_loss(
     node: Node, lost_at: float | None, claims: Sequence[Allocation], keep_seconds: float, now: float, *, reclaimed: bool
 ) -> Terminate | None:
-    """A lost node may return, so its instance is kept for `keep_seconds`, unless its provider has reclaimed it."""
+    """Terminate a lost node's instance after `keep_seconds`, since it may return, or immediately if reclaimed."""
     reclaimed = reclaimed or ENDED_ANNOTATION in node.annotations
     if not is_ordered(node) or claims or lost_at is None or not (reclaimed or now >= lost_at + keep_seconds):
         return None
-    reason = "taken away by its provider" if reclaimed else f"lost for {format_duration(keep_seconds)}"
+    reason = "reclaimed by its provider" if reclaimed else f"lost for {format_duration(keep_seconds)}"
     return Terminate(issued_at=now, reason=reason)
 
 
@@ -65,7 +65,7 @@ def after_deletion(node: Node, now: float) -> Terminate | None:
 
 
 def is_held_by(drain: Drain | None, blocks: Sequence[NoSchedule]) -> bool:
-    """Whether a drain controls the instance: it is in progress, or keeps the instance until the node is uncordoned."""
+    """Return True if a drain is in progress, or is keeping the instance until the node is uncordoned."""
     if drain is None:
         return False
     return drain.runs or (drain.spec.when_empty == "keep" and any(row.by == str(drain.ref) for row in blocks))
@@ -76,22 +76,22 @@ def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
 
 
 def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float | None:
-    """None if the instance is kept. A spare is kept until its spare pool releases it, or until it has had a job."""
+    """Return when the idle timeout expires, or None. A spare has none until it is released or has run a job."""
     seconds = tier_of(node, pool).idle_seconds
     return None if since is None or node.is_spare or not seconds else since + seconds
 
 
 def drains(node: Node, drain: Drain | None, claims: Sequence[Allocation], *, idle: bool) -> tuple[RequestDrain, ...]:
-    """The drain that precedes the termination of an idle instance, or of a deleted node that still has jobs."""
+    """Return the drain that precedes terminating an idle instance, or a deleted node that still has jobs."""
     is_draining = drain is not None and drain.runs
     if is_ordered(node) and node.deleting and claims and not is_draining and node.status.terminate is None:
-        return (RequestDrain(node.name, {"force": True, "reason": "the node is deleted"}),)
+        return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted"}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()
 
 
-def effects(node: Node, terminate: Terminate | None, provider_id: str | None, known: Effects) -> tuple[Effect, ...]:
-    """The termination, once the instance's ID is known. A rejected one is followed by another."""
-    last = last_termination(known.values())
+def effects(node: Node, terminate: Terminate | None, provider_id: str | None, records: Effects) -> tuple[Effect, ...]:
+    """Return the termination effect once the instance's ID is known. A rejected termination is retried."""
+    last = last_termination(records.values())
     if not is_ordered(node) or terminate is None or provider_id is None:
         return ()
     if last is not None and last.state != "rejected":

@@ -1,4 +1,4 @@
-"""The data that a node's reconcile reads."""
+"""The state that a node reconcile reads."""
 
 from __future__ import annotations
 
@@ -34,33 +34,33 @@ class NodeView:
     allocations: Sequence[Allocation] = ()
     pool: Pool | None = None
     silence: Silence = ALONE
-    """How many other nodes of the pool are silent too; only counted if this one is."""
+    """The pool's other silent nodes. Counted only if this node is silent."""
     server_started_at: float = 0.0
-    """No silence is counted from before this instant."""
+    """Heartbeat timeouts never start before this time."""
     blocks: Sequence[NoSchedule] = ()
     health: health.HealthReport = health.NOTHING
     single_use: Sequence[str] = ()
-    """Jobs on this node with `singleUse`: the machine is terminated after them."""
+    """The node's `singleUse` jobs, after which the instance is terminated."""
     devices: Sequence[Device] = ()
-    """The devices as placement has them."""
+    """The devices as placement currently sees them."""
     effects: Mapping[str, EffectRecord] = field(default_factory=dict)
-    """The orders for its machine, if this server starts it, and the pulls of images."""
+    """The node's image pulls and, for a managed instance, its launch and termination effects."""
     images: Collection[str] = ()
-    """The images that it should hold as a spare."""
+    """The images to prefetch if the node is a spare."""
     agents: str = ""
-    """The address to which the agents of new machines connect."""
+    """The address that new instances' agents connect to."""
     region: str = ""
-    """Where its machine is started if the node names no region."""
+    """The default region, used if the node does not specify one."""
     supply: Supply = NO_SUPPLY
     """Only read until the agent of a launched instance connects."""
     kept_seconds: float = 3600.0
-    """How long the machine of a lost node is kept: it may come back."""
+    """How long to keep a lost node's instance in case it comes back."""
     drain: Drain | None = None
     interruption: Interruption | None = None
     services: Mapping[str, NodeService] = field(default_factory=dict)
-    """The node services by the name of the job that each has or could have here."""
+    """Node services, keyed by the name of the job that each has or would have on this node."""
     service_jobs: Collection[str] = ()
-    """Those of these jobs that exist."""
+    """The names in `services` for which a job exists."""
     volume_jobs: Sequence[Job] = ()
     """The jobs whose volumes keep its instance from being terminated as idle."""
 
@@ -74,7 +74,7 @@ class NodeView:
 
     @property
     def claims(self) -> tuple[Allocation, ...]:
-        """The allocations that keep the node in use. Those of node services do not."""
+        """The allocations that keep the node in use, which excludes those of node services."""
         return tuple(claim for claim in self.allocations if not claim.service)
 
 
@@ -113,19 +113,19 @@ def observe(node: Node, reader: FleetReader) -> NodeView:
 
 
 def _has_effects(node: Node) -> bool:
-    """Whether there may be orders for its machine, or pulls of images."""
+    """Return True if the node may have launch, termination or pull effects."""
     return machine.is_ordered(node) or node.spec.spare is not None or EFFECTS_FINALIZER in node.finalizers
 
 
 def _single_use_jobs(allocations: Sequence[Allocation], reader: FleetReader) -> tuple[str, ...]:
-    """Jobs on this node with `singleUse`. Only exclusive claims count."""
+    """Return the node's `singleUse` jobs. Only exclusive allocations are considered."""
     jobs = (reader.find(claim.owner) for claim in allocations if claim.exclusive)
     return tuple(sorted(people(job.name) for job in jobs if isinstance(job, Job) and job.spec.single_use))
 
 
 def _find_interruption(node: Node, reader: FleetReader) -> Interruption | None:
-    """Only looked for if the node shows signs of one."""
-    shown = find(node.status.conditions, lifecycle.INTERRUPTED)
-    if INTERRUPTION_LABEL not in node.labels and (shown is None or shown.status != "True"):
+    """Look up the node's interruption, but only if its labels or conditions indicate one."""
+    interrupted = find(node.status.conditions, lifecycle.INTERRUPTED)
+    if INTERRUPTION_LABEL not in node.labels and (interrupted is None or interrupted.status != "True"):
         return None
     return reader.by_name(Interruption, node.name)

@@ -1,4 +1,4 @@
-"""What enqueues a node, and what its writes do to the ledger and to its other rows."""
+"""Watches that enqueue a node, and write hooks that keep the ledger and related rows in sync."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rmctl.store.db.transaction import Tx
 
 
 def _sync_blocks(tx: Tx, node: Node) -> None:
-    """A cordon or taint takes effect in the transaction that writes it."""
+    """Apply cordons and taints in the same transaction that writes them."""
     change = ledger.block if node.spec.cordoned else ledger.unblock
     change(tx, node.name, "cordoned", "spec")
     dedicated = {DEDICATED + taint.value for taint in node.spec.taints}
@@ -29,7 +29,7 @@ def _sync_blocks(tx: Tx, node: Node) -> None:
 
 
 def _finalizers(tx: Tx, node: Node) -> tuple[str, ...]:
-    """Node services stop before their node is removed."""
+    """Add a finalizer so that node services stop before their node is removed."""
     has_services = any(claim.service for claim in ledger.list_allocations(tx, node=node.name))
     return (SERVICES_FINALIZER,) if has_services and SERVICES_FINALIZER not in node.finalizers else ()
 

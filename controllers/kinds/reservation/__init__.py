@@ -1,1 +1,1 @@
-"""The controller of reservations: books devices and capacity for a time."""
+"""The reservation controller, which books devices and capacity for a period of time."""

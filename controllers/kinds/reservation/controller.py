@@ -1,4 +1,4 @@
-"""Reservation: books devices and capacity for a time, waits while there is none, and releases them at its end."""
+"""Reconciles a reservation: books devices and capacity, waits while none is free, and releases them on expiry."""
 
 from __future__ import annotations
 
@@ -44,31 +44,31 @@ from rmctl.store.db.transaction import Tx
 
 ENDED = "has ended"
 RETRY_SECONDS = 30.0
-"""A reservation without a place is planned again this often even if nothing wakes it."""
+"""Retry interval for an unschedulable reservation that nothing else enqueues."""
 
 
 @dataclass(frozen=True)
 class ReservationView:
-    """The data that a pass over a reservation reads."""
+    """The state that a reservation reconcile reads."""
 
     pool: Pool | None = None
     allocations: Sequence[Allocation] = ()
     fleet: FleetView = field(default_factory=FleetView)
     lost: Collection[str] = ()
-    """Nodes of its allocations that count as lost."""
+    """The lost nodes among those it has allocations on."""
     occupied: Occupied = NOTHING_OCCUPIED
-    """The capacity that this reservation may take from others."""
+    """The capacity that this reservation may preempt."""
     asked_by: Sequence[str] = ()
-    """Stronger reservations that ask this one to make room."""
+    """Higher-priority reservations that are asking to preempt this reservation."""
     scheduling: Scheduling = PLAIN
     line: Sequence[Reservation] = ()
-    """Reservations of the pool that wait, the oldest first."""
+    """The pool's pending reservations, oldest first."""
     jobs: Sequence[Ref] = ()
-    """The jobs for which the capacity is reserved, and those inside."""
+    """The holder's jobs, and the jobs running inside the reservation."""
 
 
 def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
-    """They move before the drain's migrations look for targets."""
+    """Return the reservations on a draining node, which move before the drain's migrations look for targets."""
     claims = ledger.list_allocations(tx, node=drain.spec.node)
     return [claim.owner for claim in claims if claim.owner.kind == "reservation"]
 
@@ -98,12 +98,12 @@ class ReservationController:
         )
 
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
-        return _tell_others(resource, view, self._decide(resource, view, facts))
+        return _notify_related(resource, view, self._decide(resource, view, facts))
 
     def _decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
-        """Keep the booking if it fits the spec and is intact; otherwise book again, or wait.
+        """Keep the booking if it is intact and matches the spec. Otherwise rebook, or wait.
 
-        The old booking is kept until there is a new one, after a changed spec as well as after a failed node or device.
+        The old booking is kept until a new one exists, whether the spec changed or a node or device failed.
         """
         now = whole_milliseconds(facts.now)
         status = resource.status
@@ -128,23 +128,23 @@ class ReservationController:
         if end is not None and end <= now:
             booked = bool(view.allocations)
             preempted = "" if booked else _preempted(resource, view)
-            message = ENDED if booked else f"{requests.TOO_LATE}{preempted and f', after {preempted} had preempted it'}"
+            message = ENDED if booked else f"{requests.TOO_LATE}{preempted and f', after {preempted} preempted it'}"
             return _expire(resource, view, message, booked=booked)
         return _place(resource, view, facts, now)
 
 
 def _leave_drained_nodes(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision | None:
-    """Book again elsewhere, so that the holder's jobs can move into the reservation. This preempts nothing."""
+    """Rebook on another node, so that the holder's jobs can move into the reservation. This never preempts."""
     drained = requests.drained_nodes(view.allocations, view.fleet)
     if not drained or view.pool is None or facts.conflicts or resource.awaits_jobs:
         return None
     policy = requests.policy_for(view.pool, view.scheduling)
     with view.fleet.without(_own_claims(resource, view)) as fleet:
         context = PlacerContext(fleet, policy, now, facts.seed, facts.excluded, [resource], view.scheduling)
-        answer = PLACERS[Inline.id].place(resource, context)
-    if not isinstance(answer, Placed):
+        outcome = PLACERS[Inline.id].place(resource, context)
+    if not isinstance(outcome, Placed):
         return None
-    return _book(view, answer, _report_booking(resource, view, answer.allocations, now))
+    return _book(view, outcome, _report_booking(resource, view, outcome.allocations, now))
 
 
 def _own_claims(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
@@ -159,65 +159,67 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         message = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
     policy = requests.policy_for(view.pool, view.scheduling)
-    room: Room | None = None
+    preemption: Room | None = None
     placements = () if view.lost else requests.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
     with view.fleet.without(_own_claims(resource, view)) as fleet:
-        line = _queue_with(resource, view)
-        context = PlacerContext(fleet, policy, now, facts.seed, excluded, line, view.scheduling)
+        backlog = _queue_with(resource, view)
+        context = PlacerContext(fleet, policy, now, facts.seed, excluded, backlog, view.scheduling)
         placer = PLACERS[Inline.id if resource.spec.preempts else view.scheduling.placer]
-        answer = rebook_in_place(resource, placements, context) or placer.place(resource, context)
-        if isinstance(answer, Pending) and resource.spec.preempts:
-            room = preempting.make_room(resource, context, view.occupied)
-    match answer:
-        case Pending() if room is not None and all(victim.agreed for victim in room.victims):
-            return _take(resource, view, room, now)
+        outcome = rebook_in_place(resource, placements, context) or placer.place(resource, context)
+        if isinstance(outcome, Pending) and resource.spec.preempts:
+            preemption = preempting.make_room(resource, context, view.occupied)
+    match outcome:
+        case Pending() if preemption is not None and all(victim.agreed for victim in preemption.victims):
+            return _take(resource, view, preemption, now)
         case Pending(reason=reason):
-            victims = () if room is None else room.victims
+            victims = () if preemption is None else preemption.victims
             waiting = _wait(resource, view, now, "NoFit", requests.no_place(reason, policy), victims)
-            return replace(waiting, claims=answer.claims, wake=(*answer.wake, *waiting.wake))
+            return replace(waiting, claims=outcome.claims, wake=(*outcome.wake, *waiting.wake))
         case Placed(allocations=allocations):
-            return _book(view, answer, _report_booking(resource, view, allocations, now))
+            return _book(view, outcome, _report_booking(resource, view, allocations, now))
 
 
 def _queue_with(resource: Reservation, view: ReservationView) -> list[Reservation]:
-    """The waiting reservations of the pool, with this one as this pass has read it."""
-    return [resource if one.uid == resource.uid else one for one in view.line]
+    """Return the pool's pending reservations, substituting this reconcile's copy of `resource`."""
+    return [resource if queued.uid == resource.uid else queued for queued in view.line]
 
 
-def _book(view: ReservationView, answer: Placed, booking: Decision, victims: Sequence[str] = ()) -> Decision:
-    places = _nodes(answer.allocations)
-    message = f"booked on {places}" + (f"; preempts {named(victims)}" if victims else "")
-    event = Event("PlacementDecision", message, payload={"outcome": "placed", "nodes": places})
-    claims: tuple[Claiming, ...] = (*_release(view.allocations), *answer.claims)
-    return replace(booking, claims=claims, events=(event,), wake=(*answer.wake, *booking.wake))
+def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Sequence[str] = ()) -> Decision:
+    nodes = _nodes(placed.allocations)
+    message = f"booked on {nodes}" + (f"; preempting {named(victims)}" if victims else "")
+    event = Event("PlacementDecision", message, payload={"outcome": "placed", "nodes": nodes})
+    claims: tuple[Claiming, ...] = (*_release(view.allocations), *placed.claims)
+    return replace(booking, claims=claims, events=(event,), wake=(*placed.wake, *booking.wake))
 
 
-def _take(resource: Reservation, view: ReservationView, room: Room, now: float) -> Decision:
-    """Take the place of the victims. The claims are in the order in which the ledger can carry them out."""
-    names = _names(resource, room.victims)
-    allocations = room.placed.allocations
+def _take(resource: Reservation, view: ReservationView, preemption: Room, now: float) -> Decision:
+    """Take over the victims' capacity. The claims are ordered so that the ledger can apply them in sequence."""
+    names = _names(resource, preemption.victims)
+    allocations = preemption.placed.allocations
     start = allocations[0].starts_at
     at = None if start is None or start <= now else start
-    waiting = _report_stopping(resource, allocations, now, len(room.leaving), names) if room.leaving else None
-    booking = _book(view, room.placed, waiting or _report_booking(resource, view, allocations, now), names)
-    preempted = tuple(Preempt(victim.ref, at) for victim in room.victims)
-    absorbed = (Absorb(room.leaving),) if room.leaving else ()
+    waiting = (
+        _report_stopping(resource, allocations, now, len(preemption.leaving), names) if preemption.leaving else None
+    )
+    booking = _book(view, preemption.placed, waiting or _report_booking(resource, view, allocations, now), names)
+    preempted = tuple(Preempt(victim.ref, at) for victim in preemption.victims)
+    absorbed = (Absorb(preemption.leaving),) if preemption.leaving else ()
     return replace(booking, claims=(*preempted, *absorbed, *booking.claims))
 
 
 def _report_stopping(
     resource: Reservation, allocations: Sequence[Allocation], now: float, jobs: int, victims: Sequence[str]
 ) -> Decision:
-    """The reservation has its place, but jobs of others are still stopping there. The last one wakes it."""
-    places = _nodes(allocations)
+    """Report a booking on which other jobs are still stopping. The last job to stop enqueues the reservation."""
+    nodes = _nodes(allocations)
     end = allocations[0].ends_at
-    whose = f" of {named(victims)}" if victims else ""
-    stopping = f"{counted(jobs, 'job')}{whose} must stop"
+    owners = f" of {named(victims)}" if victims else ""
+    stopping = f"{counted(jobs, 'job')}{owners} must stop"
     status = _status(
         resource,
-        condition("Ready", False, "Preempting", f"takes its place on {places} soon: {stopping} first"),
-        condition("Booked", False, "Preempting", f"{stopping} on {places} first"),
+        condition("Ready", False, "Preempting", f"is taking over capacity on {nodes}: {stopping} first"),
+        condition("Booked", False, "Preempting", f"{stopping} on {nodes} first"),
         phase="pending",
         allocations=tuple(map(requests.held_amounts, allocations)),
         start=allocations[0].starts_at,
@@ -235,31 +237,31 @@ def _report_stopping(
 def _report_booking(
     resource: Reservation, view: ReservationView, allocations: Sequence[Allocation], now: float
 ) -> Decision:
-    """Wakes its jobs when the reservation starts, and when it is booked again."""
+    """Report a booking. The reservation's jobs are enqueued when it starts, and when it is rebooked."""
     start, end = allocations[0].starts_at, allocations[0].ends_at
     started = start is None or start <= now
-    places = _nodes(allocations)
+    nodes = _nodes(allocations)
     until = "" if end is None else f" until {rfc3339(end)}"
     asked_by = tuple(view.asked_by) if allocations is view.allocations else ()
     if asked_by:
-        until += f"{until and ', or'} until it makes room for {named(asked_by)}"
+        until += f"{until and ', or'} until it yields to {named(asked_by)}"
     if resource.awaits_jobs:
         jobs = preempting.stopping_jobs(resource, allocations, view.fleet, now)
         if jobs:
             return _report_stopping(resource, allocations, now, len(jobs), resource.status.victims)
     drained = requests.drained_nodes(allocations, view.fleet)
     if drained:
-        until += f"; fits on no other node, and no job can use it until `rmctl uncordon {' '.join(drained)}`"
+        until += f"; no other node fits, and no job can use it until you run `rmctl uncordon {' '.join(drained)}`"
     if started:
-        ready = condition("Ready", True, "Active", f"is active on {places}{until}")
+        ready = condition("Ready", True, "Active", f"is active on {nodes}{until}")
     else:
         assert start is not None
-        ready = condition("Ready", False, "NotYet", f"is booked on {places} from {rfc3339(start)}{until}")
+        ready = condition("Ready", False, "NotYet", f"is booked on {nodes} from {rfc3339(start)}{until}")
     status = _status(
         resource,
         ready,
-        condition("Booked", True, "Guaranteed", places),
-        condition("Unschedulable", False, "Placed", places),
+        condition("Booked", True, "Guaranteed", nodes),
+        condition("Unschedulable", False, "Placed", nodes),
         phase="active" if started else "booked",
         allocations=tuple(map(requests.held_amounts, allocations)),
         start=start,
@@ -287,33 +289,38 @@ def _wait(
     message: str,
     victims: Sequence[Preemptible] = (),
 ) -> Decision:
-    """Ask the victims to make room. The reservation's own booking is kept."""
+    """Wait for capacity and ask any victims to yield. An existing booking is kept."""
     start, end = resource.window(now)
     since = resource.status.waiting_since
     newly_waiting = since is None
     names = _names(resource, victims)
     ready = False
     if names:
-        message += f"; preempts {named(names)}"
+        message += f"; preempting {named(names)}"
     preempted_by = _preempted(resource, view)
-    ready_message = f"{preempted_by and f'is preempted by {preempted_by} and '}waits for a place: {message}"
-    places, kept_until = _present_booking(view)
+    preempted = preempted_by and f"was preempted by {preempted_by} and "
+    ready_message = f"{preempted}is waiting for capacity: {message}"
+    nodes, booked_until = _current_booking(view)
     intact = bool(view.allocations) and not requests.is_damaged(view.allocations, view.fleet, view.lost)
     if intact:
-        until = "" if kept_until is None else f" until {rfc3339(kept_until)}"
+        until = "" if booked_until is None else f" until {rfc3339(booked_until)}"
         ready = bool(preempted_by) and resource.status.phase == "active"
         if ready:
-            then = f"then makes room for {preempted_by}"
-            ready_message = f"is active on {places}{until}, {then}; has no other place yet: {message}"
+            handover = f"then yields to {preempted_by}"
+            ready_message = f"is active on {nodes}{until}, {handover}; no other capacity is available yet: {message}"
         else:
-            ready_message += f"; keeps its place on {places}{until}"
+            ready_message += f"; keeping its booking on {nodes}{until}"
     status = _status(
         resource,
         condition("Ready", ready, "Active" if ready else "NoFit", ready_message),
-        condition("Booked", intact, "Guaranteed" if intact else "NoFit", places if intact else message),
+        condition("Booked", intact, "Guaranteed" if intact else "NoFit", nodes if intact else message),
         condition("Unschedulable", True, reason, message),
-        *([condition("Preempted", True, "StrongerReservation", f"by {preempted_by}")] if preempted_by else ()),
-        phase=_kept_phase(resource, now) if view.allocations else "pending",
+        *(
+            [condition("Preempted", True, "StrongerReservation", f"preempted by {preempted_by}")]
+            if preempted_by
+            else ()
+        ),
+        phase=_phase_while_booked(resource, now) if view.allocations else "pending",
         allocations=tuple(map(requests.held_amounts, view.allocations)),
         start=resource.begun,
         end=resource.status.end if view.allocations else None,
@@ -324,8 +331,8 @@ def _wait(
         waiting_since=now if newly_waiting else since,
     )
     payload = {"outcome": "unschedulable", "sentence": message}
-    event = Event("PlacementFailed", "noCapacityInAnyPool", "Warning", payload)
-    due = [now + RETRY_SECONDS, *(at for at in (end, kept_until) if at is not None)]
+    event = Event("PlacementFailed", f"is unschedulable: {message}", "Warning", payload)
+    due = [now + RETRY_SECONDS, *(at for at in (end, booked_until) if at is not None)]
     finalizers = (*resource.finalizers, RESERVATION_FINALIZER) if names else resource.finalizers
     return Decision(
         status,
@@ -340,48 +347,50 @@ def _names(resource: Reservation, victims: Sequence[Preemptible]) -> tuple[str, 
     return tuple(name_within(resource.project, victim.ref) for victim in victims)
 
 
-def _kept_phase(resource: Reservation, now: float) -> str:
+def _phase_while_booked(resource: Reservation, now: float) -> str:
     if resource.status.phase != "pending":
         return resource.status.phase
     return "active" if (resource.status.start or now) <= now else "booked"
 
 
 def _is_displaced(resource: Reservation, view: ReservationView) -> bool:
-    """Whether the reservation has lost its place, or will lose it before its end."""
+    """Return True if the reservation has lost its booking, or will lose it before its end time."""
     return not view.allocations or not requests.is_whole(resource, view.allocations)
 
 
 def _preemptors(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
-    """The reservations that have preempted this one since it last had a whole booking, and those that ask to."""
+    """Return the reservations that have preempted it since its last full booking, or are asking to."""
     before = resource.status.preempted_by if _is_displaced(resource, view) else ()
     return tuple(dict.fromkeys((*before, *(view.asked_by if view.allocations else ()))))
 
 
 def _preempted(resource: Reservation, view: ReservationView) -> str:
-    """The reservations that have preempted this one, in words; empty if none has."""
+    """Name the reservations that have preempted this reservation, or return an empty string."""
     preemptors = _preemptors(resource, view) if _is_displaced(resource, view) else ()
     return named(preemptors) if preemptors else ""
 
 
-def _tell_others(resource: Reservation, view: ReservationView, decision: Decision) -> Decision:
-    """Wake stronger reservations that this one agrees to, and former victims. Record that it was preempted."""
+def _notify_related(resource: Reservation, view: ReservationView, decision: Decision) -> Decision:
+    """Enqueue newly accepted preemptors and former victims, and emit an event if this reservation was preempted."""
     status = decision.status
     assert isinstance(status, ReservationStatus)
     agreed = set(status.preempted_by) - set(resource.status.preempted_by)
-    spared = set(resource.status.victims) - set(status.victims)
-    wake = tuple(ref_within(resource.project, name) for name in sorted(agreed | spared))
+    former_victims = set(resource.status.victims) - set(status.victims)
+    wake = tuple(ref_within(resource.project, name) for name in sorted(agreed | former_victims))
     preempted_by = "" if resource.deleting else _preempted(resource, view)
-    known = conditions.find(resource.status.conditions, "Preempted") is not None
-    events = (Event("Preempted", f"by {preempted_by}", "Warning"),) if preempted_by and not known else ()
+    is_recorded = conditions.find(resource.status.conditions, "Preempted") is not None
+    events = (
+        (Event("Preempted", f"preempted by {preempted_by}", "Warning"),) if preempted_by and not is_recorded else ()
+    )
     return replace(decision, wake=(*decision.wake, *wake), events=(*events, *decision.events))
 
 
 def _nodes(allocations: Sequence[Allocation]) -> str:
-    return ", ".join(dict.fromkeys(one.node for one in allocations))
+    return ", ".join(dict.fromkeys(allocation.node for allocation in allocations))
 
 
-def _present_booking(view: ReservationView) -> tuple[str, float | None]:
-    """The nodes of the present booking, and its end."""
+def _current_booking(view: ReservationView) -> tuple[str, float | None]:
+    """Return the current booking's nodes and end time."""
     return _nodes(view.allocations), view.allocations[0].ends_at if view.allocations else None
 
 
@@ -408,9 +417,9 @@ def _release(allocations: Sequence[Allocation]) -> tuple[Release, ...]:
 
 
 def _match_spec(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
-    """Whether the allocations were made for the present spec, possibly by the pass of another reservation."""
-    mine = f"{resource.uid}.{resource.generation}."
-    return bool(allocations) and all(allocation.id.startswith(mine) for allocation in allocations)
+    """Return True if the allocations are for the current spec. Another reservation's reconcile may have made them."""
+    prefix = f"{resource.uid}.{resource.generation}."
+    return bool(allocations) and all(allocation.id.startswith(prefix) for allocation in allocations)
 
 
 def _has_ended(allocations: Sequence[Allocation], now: float) -> bool:

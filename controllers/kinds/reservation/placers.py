@@ -1,4 +1,4 @@
-"""The placers of reservations: `inline` plans one at a time, `pool-lease` plans all that wait in a pool."""
+"""Reservation placers: `inline` places one reservation at a time, and `pool-lease` places a pool's whole backlog."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from rmctl.resources.records.allocation import Allocation
 
 @dataclass(frozen=True)
 class PlacerContext:
-    """Everything beside the reservation that a placer may use: it reads no clock and draws no random numbers.
+    """A placer's inputs, other than the reservation. Placers never read the clock or generate their own randomness.
 
-    `line` are the waiting reservations of the pool, oldest first, without those that are paused.
+    `line` holds the pool's pending reservations, oldest first, excluding paused ones.
     """
 
     fleet: FleetView
@@ -37,7 +37,7 @@ class PlacerContext:
 
 @dataclass(frozen=True)
 class Placed:
-    """`allocations` are the reservation's own; `claims` also cover other reservations that were placed with it."""
+    """A successful placement. `allocations` are the reservation's own; `claims` also cover the rest of its batch."""
 
     allocations: tuple[Allocation, ...]
     claims: tuple[Reserve, ...]
@@ -46,7 +46,7 @@ class Placed:
 
 @dataclass(frozen=True)
 class Pending:
-    """Nothing fits; `claims` are for other reservations that were placed in the same pass."""
+    """A failed placement. `claims` are for other reservations that were placed in the same batch."""
 
     reason: str
     claims: tuple[Reserve, ...] = ()
@@ -57,7 +57,7 @@ Outcome = Placed | Pending
 
 
 class Placer(Protocol):
-    """Chooses places for a reservation. The commit of the calling pass checks and stores the claims."""
+    """Chooses nodes for a reservation. The claims are validated and stored when the calling reconcile commits."""
 
     @property
     def id(self) -> str: ...
@@ -69,24 +69,24 @@ class Inline:
 
     def place(self, reservation: Reservation, context: PlacerContext) -> Outcome:
         request = requests.request_of(reservation, context.now, context.excluded)
-        wanted = reservation.spec.gang
-        answer = gang(
+        gang_spec = reservation.spec.gang
+        result = gang(
             request,
             context.fleet,
             context.policy,
-            size=1 if wanted is None else wanted.size,
-            domain="" if wanted is None else wanted.domain,
+            size=1 if gang_spec is None else gang_spec.size,
+            domain="" if gang_spec is None else gang_spec.domain,
             seed=context.seed,
         )
-        if not answer.members:
-            return Pending(answer.reason)
-        return _placed(reservation, request, answer.members, context)
+        if not result.members:
+            return Pending(result.reason)
+        return _placed(reservation, request, result.members, context)
 
 
 def rebook_in_place(
     reservation: Reservation, placements: Sequence[CurrentPlacement], context: PlacerContext
 ) -> Placed | None:
-    """Book the reservation again on its present nodes; None if it does not fit there, or has none."""
+    """Rebook the reservation on its current nodes. Return None if it has none or no longer fits there."""
     if not placements:
         return None
     request = requests.request_of(reservation, context.now, context.excluded)
@@ -99,43 +99,43 @@ def _placed(reservation: Reservation, request: Request, members: Sequence[Place]
         requests.allocation(reservation, placed, number, context.fleet, context.now)
         for number, placed in enumerate(members)
     )
-    return Placed(allocations, tuple(Reserve(one, labels=request.labels) for one in allocations))
+    return Placed(allocations, tuple(Reserve(allocation, labels=request.labels) for allocation in allocations))
 
 
 class PoolLease:
-    """Plans the waiting reservations of a pool together. Gangs are placed inline, since they need one common answer."""
+    """Places a pool's pending reservations as a batch. Gangs are placed inline, since they are all-or-nothing."""
 
     id = "pool-lease"
 
     def place(self, reservation: Reservation, context: PlacerContext) -> Outcome:
         if reservation.spec.gang is not None:
             return Inline().place(reservation, context)
-        return self._batch(reservation, [one for one in context.line if one.spec.gang is None], context)
+        return self._batch(reservation, [queued for queued in context.line if queued.spec.gang is None], context)
 
     def _batch(self, reservation: Reservation, waiting: list[Reservation], context: PlacerContext) -> Outcome:
-        """Plan at most `max_batch` reservations, oldest first and this one included, each on the capacity left."""
-        others = [one for one in waiting if one.uid != reservation.uid]
-        position = next((at for at, one in enumerate(waiting) if one.uid == reservation.uid), len(others))
+        """Place up to `max_batch` reservations, oldest first and always including this one, on the remaining capacity."""
+        others = [queued for queued in waiting if queued.uid != reservation.uid]
+        position = next((index for index, queued in enumerate(waiting) if queued.uid == reservation.uid), len(others))
         position = min(position, context.scheduling.max_batch - 1)
         batch = [*others[:position], reservation, *others[position:]][: context.scheduling.max_batch]
         fleet = context.fleet.copy()
         own: Outcome = Pending("not planned yet")
         claims: list[Reserve] = []
         wake: list[Ref] = []
-        for one in batch:
+        for queued in batch:
             outcome = Inline().place(
-                one, PlacerContext(fleet, context.policy, context.now, context.seed, context.excluded)
+                queued, PlacerContext(fleet, context.policy, context.now, context.seed, context.excluded)
             )
-            if one.uid == reservation.uid:
+            if queued.uid == reservation.uid:
                 own = outcome
             if isinstance(outcome, Placed):
                 claims.extend(outcome.claims)
                 for allocation in outcome.allocations:
                     fleet.put_claim(claim_of(allocation))
-                if one.uid != reservation.uid:
-                    wake.append(one.ref)
-        if claims:  # there may be capacity left: wake the first reservation of the next batch
-            wake += [one.ref for one in others if one not in batch][:1]
+                if queued.uid != reservation.uid:
+                    wake.append(queued.ref)
+        if claims:  # there may be capacity left: enqueue the first reservation of the next batch
+            wake += [queued.ref for queued in others if queued not in batch][:1]
         if isinstance(own, Placed):
             return Placed(own.allocations, tuple(claims), tuple(wake))
         return Pending(own.reason, tuple(claims), tuple(wake))

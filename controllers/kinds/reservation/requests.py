@@ -1,4 +1,4 @@
-"""Turns a reservation into a request to the placer, and the answer into allocations."""
+"""Converts a reservation into a placement request, and the result into allocations."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 
 DEVICE_LIMITS = "devices.limits"
-TOO_LATE = "has ended: no place was found for it in time"
+TOO_LATE = "expired before capacity became available"
 KUBERNETES = "binding.kubernetes"
 
 
 def request_of(resource: Reservation, now: float, excluded: Mapping[str, str] | None = None) -> Request:
-    """The request for one member of the reservation."""
+    """Build the placement request for one member of the reservation."""
     spec = resource.spec
     start, end = resource.window(now)
     return Request(
@@ -46,7 +46,7 @@ def request_of(resource: Reservation, now: float, excluded: Mapping[str, str] | 
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:
-    """The bundle or job that holds the reservation, as the placer names it; None if the text names neither."""
+    """Return the placer's name for the bundle or job that holds the reservation, or None if the holder is neither."""
     holder = (spec.holder or "").removeprefix("bundle/").removeprefix("job/")
     names = holder.split("/")
     return f"{project}/{'.'.join(names)}" if holder and len(names) in (1, 3) else None
@@ -78,7 +78,7 @@ def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetV
         cores=amounts.cores,
         memory_mib=amounts.memory_mib,
         exclusive=spec.lease,
-        devices=tuple(Booking(atom.id, atom.units) for atom in placed.devices),
+        devices=tuple(Booking(device.id, device.units) for device in placed.devices),
         starts_at=start,
         ends_at=end,
         tenant=spec.tenant,
@@ -88,14 +88,18 @@ def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetV
 
 
 def is_damaged(allocations: Sequence[Allocation], fleet: FleetView, lost: Collection[str]) -> bool:
-    """Whether one of the nodes is lost or deleted, or one of the devices missing or unhealthy."""
-    for one in allocations:
-        node = fleet.node(one.node)
-        if node is None or one.node in lost:
+    """Return True if any node is lost or deleted, or any device is missing or unhealthy."""
+    for booked in allocations:
+        node = fleet.node(booked.node)
+        if node is None or booked.node in lost:
             return True
-        board = node.board
-        usable = set() if board is None else {name for at, name in enumerate(board.ids) if board.layout.usable[at]}
-        if any(booking.device not in usable for booking in one.devices):
+        devices = node.board
+        usable = (
+            set()
+            if devices is None
+            else {name for index, name in enumerate(devices.ids) if devices.layout.usable[index]}
+        )
+        if any(booking.device not in usable for booking in booked.devices):
             return True
     return False
 
@@ -105,18 +109,20 @@ def drained_nodes(allocations: Sequence[Allocation], fleet: FleetView) -> list[s
     return [node.name for node in nodes if node is not None and DRAINING in node.no_schedule]
 
 
-def held_amounts(one: Allocation) -> Held:
+def held_amounts(booked: Allocation) -> Held:
     return Held(
-        node=one.node,
-        devices=tuple(HeldDevice(id=booking.device, units=booking.units) for booking in one.devices),
-        amounts=ReservedAmounts(vcpu_milli=one.capacity_milli, memory_mib=one.memory_mib, cores=one.cores),
+        node=booked.node,
+        devices=tuple(HeldDevice(id=booking.device, units=booking.units) for booking in booked.devices),
+        amounts=ReservedAmounts(vcpu_milli=booked.capacity_milli, memory_mib=booked.memory_mib, cores=booked.cores),
     )
 
 
 def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
-    """The jobs for which the capacity is reserved, and those that are inside, perhaps of a former holder."""
-    nodes = dict.fromkeys(one.node for one in allocations)
-    inside = (one.owner for node in nodes for one in reader.allocations(node=node) if one.inside == resource.uid)
+    """Return the holder's jobs, and the jobs inside the reservation, which may belong to a former holder."""
+    nodes = dict.fromkeys(booked.node for booked in allocations)
+    inside = (
+        booked.owner for node in nodes for booked in reader.allocations(node=node) if booked.inside == resource.uid
+    )
     return tuple(dict.fromkeys((*_holder_jobs(reader, resource), *inside)))
 
 
@@ -129,37 +135,39 @@ def _holder_jobs(reader: FleetReader, resource: Reservation) -> tuple[Ref, ...]:
 def current_placements(
     resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView
 ) -> tuple[CurrentPlacement, ...]:
-    """The present place of each member, those with devices in use first; none if the gang has grown."""
+    """Return each member's current placement, those with devices in use first. Empty if the gang has grown."""
     inside = [claim for name in claims_inside(resource, allocations, fleet) if (claim := fleet.claim(name)) is not None]
     used = {(claim.node, device) for claim in inside for device, _ in claim.devices}
-    found = []
-    for one in allocations:
-        mine = [booking.device for booking in one.devices]
-        first = [device for device in mine if (one.node, device) in used]
-        found.append(
-            CurrentPlacement(one.node, (*first, *(device for device in mine if device not in first)), len(first))
+    placements = []
+    for booked in allocations:
+        devices = [booking.device for booking in booked.devices]
+        in_use = [device for device in devices if (booked.node, device) in used]
+        placements.append(
+            CurrentPlacement(
+                booked.node, (*in_use, *(device for device in devices if device not in in_use)), len(in_use)
+            )
         )
     size = 1 if resource.spec.gang is None else resource.spec.gang.size
     busy = {claim.node for claim in inside}
-    found.sort(key=lambda seat: (-seat.kept, seat.node not in busy))
-    return tuple(found[:size]) if size <= len(found) else ()
+    placements.sort(key=lambda placement: (-placement.kept, placement.node not in busy))
+    return tuple(placements[:size]) if size <= len(placements) else ()
 
 
 def lost_nodes(reader: FleetReader, allocations: Sequence[Allocation]) -> frozenset[str]:
-    """The lost nodes among those of the allocations."""
-    found = (reader.by_name(Node, name) for name in {one.node for one in allocations})
-    return frozenset(node.name for node in found if node is not None and node.status.phase == "lost")
+    """Return the lost nodes among the allocations' nodes."""
+    nodes = (reader.by_name(Node, name) for name in {booked.node for booked in allocations})
+    return frozenset(node.name for node in nodes if node is not None and node.status.phase == "lost")
 
 
 def claims_inside(resource: Reservation, allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:
-    """The allocations of jobs inside the reservation."""
-    nodes = (fleet.node(name) for name in dict.fromkeys(one.node for one in allocations))
+    """Return the allocations of the jobs inside the reservation."""
+    nodes = (fleet.node(name) for name in dict.fromkeys(booked.node for booked in allocations))
     claims = (claim for node in nodes if node is not None for claim in node.claims.values())
     return [claim.allocation for claim in claims if claim.inside and claim.reservation == resource.uid]
 
 
 def is_whole(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
-    """Whether the booking lasts as long as it should. A stronger reservation can have cut it short."""
+    """Return True if the booking covers the full duration. Preemption may have cut it short."""
     if not allocations or allocations[0].ends_at is None:
         return True
     spec, start = resource.spec, allocations[0].starts_at or 0.0
@@ -168,14 +176,10 @@ def is_whole(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
 
 
 def policy_for(pool: Pool, scheduling: Scheduling) -> PoolPolicy:
-    """A reservation is booked on existing nodes only."""
+    """Return the pool's policy without provisioning, since reservations are booked only on existing nodes."""
     return replace(policy_of(pool.spec, scheduling, archived=pool.deleting), provisioning=False)
 
 
 def no_place(reason: str, policy: PoolPolicy) -> str:
     elastic = any(tier.elastic for tier in policy.tiers)
-    return (
-        f"{reason}; no instance is launched for a reservation, but a spare-pool can provide nodes"
-        if elastic
-        else reason
-    )
+    return f"{reason}; reservations do not launch instances, but a spare-pool can provide nodes" if elastic else reason

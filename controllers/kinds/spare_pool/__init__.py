@@ -1,1 +1,1 @@
-"""The controller of spare pools: they keep idle machines ready, and order the next one when a job takes one."""
+"""The spare pool controller, which keeps idle instances ready and replaces each one that a job takes."""

@@ -1,4 +1,4 @@
-"""Spare pool: orders machines until enough idle ones are ready, and ends those above the target."""
+"""Reconciles a spare pool: launches instances up to the target count, and terminates any surplus."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 
 BACKOFF_SECONDS = 60.0
-"""How long no machine is ordered after one that did not come."""
+"""Delay before launching again after a failed launch."""
 RETRY_SECONDS = 1.0
-"""When a pass is repeated that has lost too many races."""
+"""Delay before retrying a reconcile that hit too many conflicts."""
 
 
 @dataclass(frozen=True)
 class SparePoolView:
-    """The data that a pass over a spare pool reads."""
+    """The state that a spare pool reconcile reads."""
 
     spares: Sequence[SpareSeen] = ()
-    """All nodes of the pool that are tagged as spares, also those that have taken a job."""
+    """All of the pool's nodes that are tagged as spares, including those that have taken a job."""
     images: Collection[str] = ()
-    """Those of the templates in `warmFor`."""
+    """The images of the templates in `warmFor`."""
     provisioner: Provisioner | None = None
     """None if the pool does not exist."""
     tier_nodes: int = 0
@@ -54,7 +54,7 @@ class SparePoolView:
 
 
 class SparePoolController:
-    """Its orders show in the fleet view before they are committed, as those of jobs do."""
+    """Maintains a pool's spares. As with jobs, its launches appear in the fleet view before they are committed."""
 
     kind = "spare-pool"
     watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
@@ -82,29 +82,29 @@ class SparePoolController:
             return Decision(requeue_after=RETRY_SECONDS)
         now = whole_milliseconds(facts.now)
         if resource.deleting:
-            return _end_all(resource, view)
+            return _terminate_all(resource, view)
         return _reconcile(resource, view, now)
 
 
 def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision:
     spec = resource.spec
-    status = _follow(resource, view, now)
-    found = [one for one in view.spares if one.effective]
-    ended = surplus(found, spec.target_count, view.images)
-    kept = [one for one in found if one not in ended]
-    on_the_way = sum(not one.ready for one in kept)
-    count = min(spec.target_count - len(kept), MAX_CONCURRENT_LAUNCHES - on_the_way)
+    status = _track_spares(resource, view, now)
+    effective = [spare for spare in view.spares if spare.effective]
+    excess = surplus(effective, spec.target_count, view.images)
+    retained = [spare for spare in effective if spare not in excess]
+    provisioning = sum(not spare.ready for spare in retained)
+    count = min(spec.target_count - len(retained), MAX_CONCURRENT_LAUNCHES - provisioning)
     machines, obstacle = launch_spares(resource, status, view.provisioner, view.tier_nodes, count, now)
-    if any(now < one.node.created_at + HOUR for one in ended):
-        suggested = max(len(found), status.suggested_target or 0)
+    if any(now < spare.node.created_at + HOUR for spare in excess):
+        suggested = max(len(effective), status.suggested_target or 0)
         status = updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)
     status = updated(
         status,
         target=spec.target_count,
-        effective=len(kept) + len(machines),
-        prospective=on_the_way + len(machines),
-        warm=sum(one.warmth(view.images) == 1 for one in kept),
-        nodes=report.nodes(kept, machines, view.images, now),
+        effective=len(retained) + len(machines),
+        prospective=provisioning + len(machines),
+        warm=sum(spare.warmth(view.images) == 1 for spare in retained),
+        nodes=report.nodes(retained, machines, view.images, now),
         ordered=status.ordered + len(machines),
         applied=fields_of(spec),
     )
@@ -115,60 +115,60 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     return Decision(
         status,
         finalizers=(SPARES_FINALIZER,),
-        guards=tuple(Unconsumed(one.node.name) for one in ended if one.ordered),
+        guards=tuple(Unconsumed(spare.node.name) for spare in excess if spare.ordered),
         changes=(
             *map(AddNode, machines),
-            *_untagged(ended),
-            *_retagged(resource, [spare for spare in view.spares if spare not in ended]),
-            *_drains(ended, f"{counted(len(ended), 'spare')} too many in pool {spec.pool}"),
+            *_untagged(excess),
+            *_retagged(resource, [spare for spare in view.spares if spare not in excess]),
+            *_drains(excess, f"{counted(len(excess), 'surplus spare')} in pool {spec.pool}"),
         ),
-        events=report.events(resource, len(kept), len(_failed_orders(resource, view)), ended),
+        events=report.events(resource, len(retained), len(_failed_launches(resource, view)), excess),
         wake=(Ref("pool", spec.pool),) if changed else (),
         requeue_after=max(min(checks), 0.0),
     )
 
 
-def _end_all(resource: SparePool, view: SparePoolView) -> Decision:
-    """End every spare that has not had a job, and keep the spare pool until their machines have ended."""
-    left = [one for one in view.spares if not one.consumed]
-    going = [one for one in left if not one.ending]
-    awaited = [one for one in left if one.ordered]
+def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:
+    """Terminate every unused spare, and keep the spare pool until those instances are gone."""
+    unused = [spare for spare in view.spares if not spare.consumed]
+    to_terminate = [spare for spare in unused if not spare.ending]
+    awaited = [spare for spare in unused if spare.ordered]
     return Decision(
         updated(resource.status, conditions=report.deleting(awaited)) if awaited else resource.status,
         finalizers=(SPARES_FINALIZER,) if awaited else (),
-        guards=tuple(Unconsumed(one.node.name) for one in going if one.ordered),
-        changes=(*_untagged(left), *_drains(going, f"{resource.ref} is deleted")),
+        guards=tuple(Unconsumed(spare.node.name) for spare in to_terminate if spare.ordered),
+        changes=(*_untagged(unused), *_drains(to_terminate, f"{resource.ref} is being deleted")),
         wake=() if awaited else (Ref("pool", resource.spec.pool),),
         requeue_after=view.check_seconds if awaited else None,
     )
 
 
-def _drains(ended: Sequence[SpareSeen], reason: str) -> tuple[RequestDrain, ...]:
-    return tuple(RequestDrain(one.node.name, {"reason": reason}) for one in ended if one.ordered)
+def _drains(spares: Sequence[SpareSeen], reason: str) -> tuple[RequestDrain, ...]:
+    return tuple(RequestDrain(spare.node.name, {"reason": reason}) for spare in spares if spare.ordered)
 
 
-def _untagged(ended: Sequence[SpareSeen]) -> tuple[TagSpare, ...]:
-    """A machine that registered itself is not ended: it becomes an ordinary node."""
-    return tuple(TagSpare(one.node.name, None) for one in ended if not one.ordered)
+def _untagged(spares: Sequence[SpareSeen]) -> tuple[TagSpare, ...]:
+    """Untag self-registered spares, which become ordinary nodes instead of being terminated."""
+    return tuple(TagSpare(spare.node.name, None) for spare in spares if not spare.ordered)
 
 
 def _retagged(resource: SparePool, spares: Sequence[SpareSeen]) -> tuple[TagSpare, ...]:
-    """The fields that were changed in the spec, for the spares that have them. Other fields of a node may differ."""
-    fields = {one.field: one.after for one in _changes(resource) if one.field in TAG}
-    return tuple(TagSpare(one.node.name, fields) for one in spares if fields and not one.consumed)
+    """Propagate changed spec fields to the unused spares, leaving their other fields as they are."""
+    fields = {change.field: change.after for change in _changes(resource) if change.field in TAG}
+    return tuple(TagSpare(spare.node.name, fields) for spare in spares if fields and not spare.consumed)
 
 
 def _changes(resource: SparePool) -> tuple[SpareChange, ...]:
-    """How the spec differs from that of the last pass; empty in the first one."""
+    """Return the spec changes since the last reconcile. Empty on the first reconcile."""
     applied = resource.status.applied
     return changes(applied, fields_of(resource.spec)) if applied else ()
 
 
-def _follow(resource: SparePool, view: SparePoolView, now: float) -> SparePoolStatus:
-    """See what became of the spares of the last pass: which took a job, and which never came."""
-    status, present = resource.status, {one.node.name: one for one in view.spares}
-    taken = sum(one.name in present and present[one.name].consumed for one in status.nodes)
-    failed = _failed_orders(resource, view)
+def _track_spares(resource: SparePool, view: SparePoolView, now: float) -> SparePoolStatus:
+    """Record which of the previous reconcile's spares took a job, and which failed to launch."""
+    status, current = resource.status, {spare.node.name: spare for spare in view.spares}
+    taken = sum(spare.name in current and current[spare.name].consumed for spare in status.nodes)
+    failed = _failed_launches(resource, view)
     status = updated(
         status,
         consumed_at=(*(at for at in status.consumed_at if now < at + HOUR), *[now] * taken),
@@ -180,21 +180,21 @@ def _follow(resource: SparePool, view: SparePoolView, now: float) -> SparePoolSt
     if changed := _changes(resource):
         status = updated(status, last_diff=changed)
     if failed:
-        problem = f"{failed[0]} did not come, see `rmctl events --for node/{failed[0]}`"
+        problem = f"{failed[0]} failed to launch; see `rmctl events --for node/{failed[0]}`"
         return updated(status, next_attempt_at=now + BACKOFF_SECONDS, problem=problem)
     if status.next_attempt_at is not None and now >= status.next_attempt_at:
         return updated(status, next_attempt_at=None, problem="")
     return status
 
 
-def _failed_orders(resource: SparePool, view: SparePoolView) -> list[str]:
-    """The spares that were on their way in the last reconcile, and will not come."""
-    present = {seen.node.name: seen for seen in view.spares}
+def _failed_launches(resource: SparePool, view: SparePoolView) -> list[str]:
+    """Return the spares that were provisioning in the last reconcile and have since failed."""
+    current = {seen.node.name: seen for seen in view.spares}
     awaited = (spare.name for spare in resource.status.nodes if not spare.ready)
-    return [name for name in awaited if name not in present or _has_failed(present[name])]
+    return [name for name in awaited if name not in current or _has_failed(current[name])]
 
 
-def _has_failed(seen: SpareSeen) -> bool:
-    """Whether the machine of a spare was refused, or is given up, before its agent has connected."""
-    node = seen.node
-    return not seen.consumed and (node.status.phase == "terminated" or (node.status.terminate is not None))
+def _has_failed(spare: SpareSeen) -> bool:
+    """Return True if a spare's launch was rejected or abandoned before its agent connected."""
+    node = spare.node
+    return not spare.consumed and (node.status.phase == "terminated" or (node.status.terminate is not None))

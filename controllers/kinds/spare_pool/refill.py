@@ -1,4 +1,4 @@
-"""Launches the missing spares through the pool's provisioner, and says what keeps it from launching more."""
+"""Launches missing spares through the pool's provisioner, and reports what prevents further launches."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_CONCURRENT_LAUNCHES = 10
 
 @dataclass(frozen=True)
 class Obstacle:
-    """Why fewer instances are launched than spares are missing. `until` is when that changes by itself."""
+    """Why not all missing spares can be launched. `until` is when the obstacle clears automatically."""
 
     reason: str
     message: str
@@ -24,45 +24,47 @@ class Obstacle:
 
     @property
     def stalled(self) -> bool:
-        """Whether somebody has to change a limit or a setting first."""
+        """True if an operator must first change a limit or a setting."""
         return self.until is None
 
 
 def launch_spares(
     resource: SparePool, status: SparePoolStatus, provisioner: Provisioner | None, nodes: int, count: int, now: float
 ) -> tuple[tuple[NewMachine, ...], Obstacle | None]:
-    """Up to `count` instances in the pool's first elastic tier, which has `nodes` nodes."""
+    """Launch up to `count` instances in the pool's first elastic tier, which currently has `nodes` nodes."""
     if count <= 0:
         return (), None
     if provisioner is None or (tier := provisioner.pool.spec.elastic_tier) is None:
-        message = f"pool {resource.spec.pool} starts no machines: give it an elastic tier, or lower targetCount"
+        message = f"pool {resource.spec.pool} cannot launch instances: add an elastic tier, or lower targetCount"
         return (), Obstacle("NoElasticTier", message)
     tag = resource.spec.model_dump(mode="json", by_alias=True, include={"warm_for", "reserved_for", "exclusive"})
     fields = {"region": resource.spec.shape.region, "spare": tag}
     machines: list[NewMachine] = []
     for number in range(count):
-        answer = _next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number)
-        if isinstance(answer, Obstacle):
-            return tuple(machines), answer
+        result = _next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number)
+        if isinstance(result, Obstacle):
+            return tuple(machines), result
         if status.next_attempt_at is not None and now < status.next_attempt_at:
-            message = f"{status.problem}; the next machine is ordered at {rfc3339(status.next_attempt_at)}"
+            message = f"{status.problem}; the next launch is at {rfc3339(status.next_attempt_at)}"
             return (), Obstacle("BackingOff", message, status.next_attempt_at)
-        machines.append(provisioner.launch(answer, f"{resource.uid} {status.ordered + number}", fields))
+        machines.append(provisioner.launch(result, f"{resource.uid} {status.ordered + number}", fields))
         provisioner = provisioner.after(machines[-1])
     return tuple(machines), None
 
 
 def _next_spare(provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int) -> Provision | Obstacle:
-    """The policy by which jobs are scheduled decides. This only names its reason in a spare pool's terms."""
+    """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""
     pool, supply = provisioner.pool, provisioner.supply
     policy = next(policy for policy in provisioner.policy.tiers if policy.name == tier.name)
     shape = next((shape for shape in policy.shapes if shape.instance_type == instance_type), None)
     if tier.kind not in provisioner.scheduling.clouds:
-        return Obstacle("NoAccess", f"tier {tier.name}: the settings of the server have no [{tier.kind}]")
+        return Obstacle("NoAccess", f"tier {tier.name}: the server settings have no [{tier.kind}] section")
     if policy.closed:
-        return Obstacle("NoElasticTier", f"tier {tier.name} of pool {pool.name} launches nothing: {policy.closed}")
+        return Obstacle(
+            "NoElasticTier", f"tier {tier.name} in pool {pool.name} cannot launch instances: {policy.closed}"
+        )
     if shape is None:
-        message = f"tier {tier.name} offers no {instance_type} any more: change shape.instanceType"
+        message = f"tier {tier.name} no longer offers {instance_type}: change shape.instanceType"
         return Obstacle("InvalidShape", message)
     if policy.max_nodes is not None and nodes >= policy.max_nodes:
         message = f"tier {tier.name} is at its cap ({nodes} of {policy.max_nodes} nodes)"

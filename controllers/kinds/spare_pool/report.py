@@ -1,4 +1,4 @@
-"""Describes the state of a spare pool: its nodes, conditions and events."""
+"""Builds a spare pool's node list, conditions and events."""
 
 from __future__ import annotations
 
@@ -13,70 +13,75 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
 
 FLAPS = 3
-"""So many times an hour a spare may be ended within an hour of its order before its spare pool is flapping."""
+"""A spare pool is flapping if, this many times in an hour, it terminates spares that are less than an hour old."""
 
 
 def nodes(
     spares: Sequence[SpareSeen], machines: Sequence[NewMachine], images: Collection[str], now: float
 ) -> tuple[SpareNode, ...]:
-    """The spares by name, with those that are ordered now."""
-    present = [
-        SpareNode(name=one.node.name, ready=one.ready, warmth=one.warmth(images), last_activity=one.last_activity)
-        for one in spares
+    """Return the spares sorted by name, including those being launched now."""
+    existing = [
+        SpareNode(
+            name=spare.node.name, ready=spare.ready, warmth=spare.warmth(images), last_activity=spare.last_activity
+        )
+        for spare in spares
     ]
-    ordered = [SpareNode(name=machine.node, last_activity=now) for machine in machines]
-    return tuple(sorted((*present, *ordered), key=lambda one: one.name))
+    launching = [SpareNode(name=machine.node, last_activity=now) for machine in machines]
+    return tuple(sorted((*existing, *launching), key=lambda spare: spare.name))
 
 
 def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
     parts = [f"{status.ready} of {counted(status.target, 'spare')}"]
     if status.prospective:
-        parts.append(f"{status.prospective} on {'its' if status.prospective == 1 else 'their'} way")
+        parts.append(f"{status.prospective} provisioning")
     if resource.spec.warm_for and status.ready:
         parts.append(f"{status.warm} warm")
     return ", ".join(parts)
 
 
 def conditions(resource: SparePool, status: SparePoolStatus, obstacle: Obstacle | None) -> Iterator[Condition]:
-    ready, figures = status.ready, describe_counts(resource, status)
-    words = f"has {figures}" + (f"; {obstacle.message}" if obstacle is not None else "")
-    known = resource.status.conditions
+    ready, counts = status.ready, describe_counts(resource, status)
+    message = f"has {counts}" + (f"; {obstacle.message}" if obstacle is not None else "")
+    previous = resource.status.conditions
     if ready >= status.target:
-        yield condition("Ready", True, "AtTarget", words)
-        if find(known, "Underflow") is not None:
-            yield condition("Underflow", False, "AtTarget", figures)
+        yield condition("Ready", True, "AtTarget", message)
+        if find(previous, "Underflow") is not None:
+            yield condition("Underflow", False, "AtTarget", counts)
     else:
         backs_off = obstacle is not None and not obstacle.stalled
         reason = "BackingOff" if backs_off else "Underflow" if obstacle is not None else "Provisioning"
-        yield condition("Ready", False, reason, words)
-        yield condition("Underflow", True, reason if obstacle is None else obstacle.reason, figures)
+        yield condition("Ready", False, reason, message)
+        yield condition("Underflow", True, reason if obstacle is None else obstacle.reason, counts)
     if obstacle is not None and obstacle.stalled:
         yield condition("Stalled", True, obstacle.reason, obstacle.message)
     if len(status.replaced_at) >= FLAPS:
-        times = f"{len(status.replaced_at)} times within an hour, spares were ended soon after their order"
+        times = f"spares were terminated soon after launch {len(status.replaced_at)} times in the last hour"
         yield condition(
             "Flapping",
             True,
             "ReplacedTooOften",
             f"{times}: a targetCount of {status.suggested_target} would have kept them",
         )
-    elif find(known, "Flapping") is not None:
-        yield condition("Flapping", False, "Quiet", "spares are kept")
+    elif find(previous, "Flapping") is not None:
+        yield condition("Flapping", False, "Quiet", "the number of spares is stable")
 
 
 def deleting(awaited: Sequence[SpareSeen]) -> tuple[Condition, ...]:
-    names = ", ".join(one.node.name for one in awaited)
-    return (condition("Ready", False, "Deleting", f"waits for the end of {names}"),)
+    names = ", ".join(spare.node.name for spare in awaited)
+    return (condition("Ready", False, "Deleting", f"is waiting for {names} to terminate"),)
 
 
-def events(resource: SparePool, found: int, failed: int, ended: Sequence[SpareSeen]) -> tuple[Event, ...]:
-    """`found` are the spares before new ones are ordered. A shortage that has not changed is not reported again.
+def events(resource: SparePool, available: int, failed: int, ended: Sequence[SpareSeen]) -> tuple[Event, ...]:
+    """Return the events. `found` counts the spares before new launches. An unchanged shortage is not reported again.
 
-    `failed` are the orders that have failed since the last reconcile. The shortage they were to end was reported then.
+    `failed` counts the launches that failed since the last reconcile, whose shortage was already reported.
     """
-    target, known = resource.spec.target_count, resource.status
-    told: list[Event] = []
-    if found < target and (found + failed, target) != (known.effective, known.target):
-        told.append(Event("SpareUnderflow", f"{found} of {counted(target, 'spare')}", "Warning"))
-    told += [Event("SpareEnded", f"{one.node.name} is above the target of {target}") for one in ended]
-    return tuple(told)
+    target, previous = resource.spec.target_count, resource.status
+    new_events: list[Event] = []
+    if available < target and (available + failed, target) != (previous.effective, previous.target):
+        new_events.append(Event("SpareUnderflow", f"has only {available} of {counted(target, 'spare')}", "Warning"))
+    new_events += [
+        Event("SpareEnded", f"{spare.node.name} was released because the pool is above its target of {target}")
+        for spare in ended
+    ]
+    return tuple(new_events)

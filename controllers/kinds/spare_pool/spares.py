@@ -1,4 +1,4 @@
-"""Which nodes are spares now, how warm they are, and which of them are too many."""
+"""Determines which nodes are spares, how warm they are, and which are surplus."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ AWAITED = ("prospective", "booting")
 
 @dataclass(frozen=True)
 class SpareSeen:
-    """A node that is tagged as a spare. `closed` are the reasons why it takes no jobs."""
+    """A node that is tagged as a spare. `closed` holds the reasons why it is unschedulable."""
 
     node: Node
     claimed: bool = False
@@ -23,17 +23,17 @@ class SpareSeen:
 
     @property
     def consumed(self) -> bool:
-        """Whether it has had a job, and so is an ordinary node for good."""
+        """True if it has run a job, which permanently makes it an ordinary node."""
         return self.claimed or not self.node.is_spare
 
     @property
     def ordered(self) -> bool:
-        """Whether this server has started its machine, and may end it."""
+        """True if this server launched its instance and may terminate it."""
         return self.node.spec.provider != "agent"
 
     @property
     def ready(self) -> bool:
-        """Whether its agent has connected. A silent one counts until it is lost."""
+        """True if its agent has connected. A silent spare counts until it is lost."""
         return self.node.status.phase in UP
 
     @property
@@ -42,20 +42,20 @@ class SpareSeen:
 
     @property
     def effective(self) -> bool:
-        """Whether a job could get it now, or once it has booted."""
-        comes = self.ordered and self.node.status.phase in AWAITED
-        return not (self.consumed or self.ending or self.closed - {"unreachable"}) and (self.ready or comes)
+        """True if a job could use it now, or once it has booted."""
+        is_booting = self.ordered and self.node.status.phase in AWAITED
+        return not (self.consumed or self.ending or self.closed - {"unreachable"}) and (self.ready or is_booting)
 
     @property
     def last_activity(self) -> float:
         return self.node.status.idle_since or self.node.created_at
 
     def warmth(self, images: Collection[str]) -> float:
-        """The share of these images that it holds; 0 before it has booted."""
+        """Return the fraction of `images` that the node has, or 0 if it has not booted."""
         return warmth(self.node.status.images, images) if self.ready else 0.0
 
 
 def surplus(spares: Sequence[SpareSeen], target: int, images: Collection[str]) -> tuple[SpareSeen, ...]:
-    """The spares above the target: the coldest first, and of equally cold ones those that were idle for longest."""
-    by_worth = sorted(spares, key=lambda one: (one.warmth(images), one.last_activity, one.node.name))
-    return tuple(by_worth[: max(len(spares) - target, 0)])
+    """Return the spares above the target: coldest first, with ties going to the longest idle."""
+    ranked = sorted(spares, key=lambda spare: (spare.warmth(images), spare.last_activity, spare.node.name))
+    return tuple(ranked[: max(len(spares) - target, 0)])
