@@ -152,4 +152,4 @@ def _events(migration: Migration, status: MigrationStatus) -> Iterator[Event]:
     if status.phase == "done":
         yield Event("MigrationCompleted", f"{migration.spec.job} is running on {status.target_node}")
     elif status.over:
-        yield Event("MigrationAborted", f"{migration.spec.job}: {status.reason or status.phase}", "Warning")
+        yield Event("MigrationAborted", f"{migration.spec.job}: {status.reason or WORDS[status.phase]}", "Warning")

@@ -30,7 +30,7 @@ def key(problem: Problem | ReportedProblem) -> tuple[str, str]:
 
 
 def covered_by(problem: Problem) -> tuple[tuple[str | None, str], ...]:
-    """The keys of the problems that make this one redundant."""
+    """Return the keys of the problems that make this problem redundant."""
     match problem.condition:
         case "CrashLooping":
             return (problem.uid, "Ready"), (problem.owner, "Available"), (problem.owner, "CrashLooping")

@@ -50,7 +50,7 @@ def changes(
     documents: Mapping[str, Document],
     jobs: Mapping[str, Job],
 ) -> tuple[Apply | Delete, ...]:
-    """The jobs to create, update and delete."""
+    """Return the writes that create, update and delete jobs."""
     writes: list[Apply | Delete] = []
     names = set()
     for expected_job in expected:

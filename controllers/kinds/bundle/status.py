@@ -309,7 +309,7 @@ def _violations(
 
 
 def _without_zone(primary: Sequence[Domain], backup: Sequence[Domain]) -> list[str]:
-    """The nodes with an unknown zone, in the clouds in which both replicas run."""
+    """Return the nodes whose zone is unknown, considering only clouds that host both replicas."""
     clouds = {domain.cloud for domain in primary} & {domain.cloud for domain in backup}
     return sorted({domain.node for domain in (*primary, *backup) if not domain.zone and domain.cloud in clouds})
 

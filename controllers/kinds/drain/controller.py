@@ -45,7 +45,7 @@ class DrainController:
         if resource.spec.cancel is not None:
             return _cancelled(resource, view)
         status = _with_limits(resource, now)
-        context = _DrainContext(resource, view, status, now)
+        context = _ReconcileContext(resource, view, status, now)
         entries, migrations = _entries(context)
         state = _observe_state(context, entries)
         phase = next_phase(status.phase, state)
@@ -63,7 +63,7 @@ class DrainController:
 
 
 @dataclass(frozen=True)
-class _DrainContext:
+class _ReconcileContext:
     drain: Drain
     view: DrainView
     status: DrainStatus
@@ -114,7 +114,7 @@ def _with_limits(drain: Drain, now: float) -> DrainStatus:
     )
 
 
-def _entries(context: _DrainContext) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
+def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[Apply, ...]]:
     """Return each job's status entry, and the migrations to create."""
     node = context.drain.spec.node
     previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
@@ -146,7 +146,7 @@ def _entries(context: _DrainContext) -> tuple[tuple[DrainedJob, ...], tuple[Appl
 
 
 def _remaining_job(
-    context: _DrainContext, seen: JobSeen, target: Place | None, obstacle: Obstacle | None
+    context: _ReconcileContext, seen: JobSeen, target: Place | None, obstacle: Obstacle | None
 ) -> DrainedJob | Apply:
     """Return the status entry for a job that is still on the node, or the migration that it needs."""
     node, job, move = context.drain.spec.node, seen.job, seen.under_way
@@ -227,7 +227,7 @@ def _while_terminating(state: Seen) -> DrainPhase:
     return "terminating"
 
 
-def _observe_state(context: _DrainContext, entries: tuple[DrainedJob, ...]) -> Seen:
+def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) -> Seen:
     view, status = context.view, context.status
     node = view.node
     keep_machine = keeps_machine(context.drain, node)

@@ -167,7 +167,7 @@ def _window(terms: Terms) -> Obstacle | None:
 
 
 def _next_opening(windows: Sequence[Window], now: float) -> float | None:
-    """When the next window opens; None if one is open now, or if there are no windows."""
+    """Return when the next window opens, or None if a window is open now or none are configured."""
     if not windows or any(_is_open(window, now) for window in windows):
         return None
     return min(next_time(window.cron, window.time_zone, now) for window in windows)

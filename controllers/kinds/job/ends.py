@@ -15,7 +15,7 @@ from rmctl.resources.values import changed
 WITH_NODE: frozenset[ExitCause] = frozenset({"nodeLost", "fenced", "nodeShutdown"})
 """Exit causes that are attributed to the machine's termination or reclamation, if there was one."""
 BY_SERVER: frozenset[ExitCause] = frozenset({"evicted", "preempted", "reclaimed", "moveLost"})
-"""Causes that only the server knows. They take precedence over what the agent reports later."""
+"""Exit causes that are determined by the server. They take precedence over what the agent reports later."""
 
 
 def after_end(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:

@@ -45,7 +45,7 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
 
 
 def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
-    """The job is running on this node, so earlier refusals no longer rule out the node's machine image."""
+    """Clear the rejections recorded for the node's machine image, now that the job is running on it."""
     refusals = builder.status.refusals
     image = builder.view.image_of_new_instance(node, builder.now) if refusals else ""
     return builder.with_status(refusals=tuple(r for r in refusals if r.machine_image != image)) if image else builder

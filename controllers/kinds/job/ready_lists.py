@@ -53,7 +53,7 @@ def is_list_write(record: EffectRecord) -> bool:
 
 
 def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
-    """All writes to an instance, newest first. Within one generation, a list write precedes a write of new files."""
+    """Return an instance's writes, newest first. Within a generation, a list write is older than a file write."""
     records = (record for record in builder.view.effects.values() if record.kind == WRITE)
     writes = (record for record in records if record.request["instance"] == instance)
     return sorted(writes, key=lambda write: (write.generation, not is_list_write(write)), reverse=True)

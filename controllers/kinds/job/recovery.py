@@ -30,7 +30,7 @@ from rmctl.resources.records.exits import FAILURE_CAUSES, ExitCause
 SPACING_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Restart delays, indexed by consecutive failures. The last value repeats."""
 STEADY_SECONDS = 600.0
-"""An instance that runs this long resets the consecutive failure count."""
+"""Uptime after which the consecutive failure count is reset."""
 DEFAULT_RESTART_LIMIT = 6
 MOST_REFUSALS = 20
 NO_EXCLUSION = dict.fromkeys(("excluded_node", "excluded_cause", "excluded_reason"))

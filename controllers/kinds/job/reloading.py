@@ -19,7 +19,7 @@ FILLED = ""
 """The key under which `contents` stores the substitution values."""
 WRITING = "the new files are being written"
 SETTLE_SECONDS = 2.0
-"""A job has survived a reload if it is still ready this long after the signal."""
+"""Minimum time that a job must stay ready after the signal for a reload to count as successful."""
 REPORT_SECONDS = 1.0
 """Time allowed for an agent to report a failed probe."""
 

@@ -21,7 +21,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
 UNKNOWN_SECONDS = 60.0
-"""A start whose outcome is unknown for this long, although its node is responding, needs operator action."""
+"""Time after which a start with an unknown outcome on a responsive node needs operator action."""
 
 
 def reconcile_running(builder: DecisionBuilder, claim: Allocation, state: InstanceState) -> DecisionBuilder:

@@ -66,7 +66,7 @@ class NodeState:
     terminating_since: float | None = None
     """When termination of the machine was requested."""
     instance: InstanceDescription | None = None
-    """Set if an elastic tier launched it."""
+    """Set if the node was launched by an elastic tier."""
     created_at: float = 0.0
 
 

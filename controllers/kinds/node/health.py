@@ -21,7 +21,7 @@ from rmctl.resources.values import changed
 MOST_REJECTIONS = 3
 """Maximum number of rejections listed in the status."""
 AT_ONCE_SECONDS = 1.0
-"""An instance that ends sooner than this never became ready."""
+"""An instance that exits within this time is treated as never having been ready."""
 PROOF_SECONDS = 60.0
 """How long a node stays suspect after its jobs fail. If they then run on other nodes, the node is at fault."""
 SUSPECT_SECONDS = 5.0
@@ -199,4 +199,4 @@ def _failed(instance: Instance) -> bool:
 
 
 def _runs_elsewhere(uid: str, node: str, reader: FleetReader) -> bool:
-    return any(one.state == "ready" and one.node != node for one in reader.instances(uid=uid))
+    return any(instance.state == "ready" and instance.node != node for instance in reader.instances(uid=uid))

@@ -129,7 +129,8 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
             message = f"is not responding, but will not be declared lost while {outage}. Look for a common cause"
             return condition("Ready", None, "Silent", message)
         case "silent":
-            message = f"is not responding; it will be declared lost after {format_duration(liveness.lost_after)} without a heartbeat"
+            timeout = format_duration(liveness.lost_after)
+            message = f"is not responding; it will be declared lost after {timeout} without a heartbeat"
             return condition("Ready", None, "Silent", message)
         case "lost" if liveness.terminated:
             return condition("Ready", False, "Lost", "its instance has been terminated")

@@ -159,7 +159,7 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         message = after_lost_races(facts.conflicts, list(facts.excluded.values())[-1])
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
     policy = requests.policy_for(view.pool, view.scheduling)
-    preemption: Room | None = None
+    preemption_plan: Room | None = None
     placements = () if view.lost else requests.current_placements(resource, view.allocations, view.fleet)
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
     with view.fleet.without(_own_claims(resource, view)) as fleet:
@@ -168,12 +168,12 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         placer = PLACERS[Inline.id if resource.spec.preempts else view.scheduling.placer]
         outcome = rebook_in_place(resource, placements, context) or placer.place(resource, context)
         if isinstance(outcome, Pending) and resource.spec.preempts:
-            preemption = preempting.make_room(resource, context, view.occupied)
+            preemption_plan = preempting.make_room(resource, context, view.occupied)
     match outcome:
-        case Pending() if preemption is not None and all(victim.agreed for victim in preemption.victims):
-            return _take(resource, view, preemption, now)
+        case Pending() if preemption_plan is not None and all(victim.agreed for victim in preemption_plan.victims):
+            return _take(resource, view, preemption_plan, now)
         case Pending(reason=reason):
-            victims = () if preemption is None else preemption.victims
+            victims = () if preemption_plan is None else preemption_plan.victims
             waiting = _wait(resource, view, now, "NoFit", requests.no_place(reason, policy), victims)
             return replace(waiting, claims=outcome.claims, wake=(*outcome.wake, *waiting.wake))
         case Placed(allocations=allocations):
@@ -193,18 +193,20 @@ def _book(view: ReservationView, placed: Placed, booking: Decision, victims: Seq
     return replace(booking, claims=claims, events=(event,), wake=(*placed.wake, *booking.wake))
 
 
-def _take(resource: Reservation, view: ReservationView, preemption: Room, now: float) -> Decision:
+def _take(resource: Reservation, view: ReservationView, preemption_plan: Room, now: float) -> Decision:
     """Take over the victims' capacity. The claims are ordered so that the ledger can apply them in sequence."""
-    names = _names(resource, preemption.victims)
-    allocations = preemption.placed.allocations
+    names = _names(resource, preemption_plan.victims)
+    allocations = preemption_plan.placed.allocations
     start = allocations[0].starts_at
     at = None if start is None or start <= now else start
     waiting = (
-        _report_stopping(resource, allocations, now, len(preemption.leaving), names) if preemption.leaving else None
+        _report_stopping(resource, allocations, now, len(preemption_plan.leaving), names)
+        if preemption_plan.leaving
+        else None
     )
-    booking = _book(view, preemption.placed, waiting or _report_booking(resource, view, allocations, now), names)
-    preempted = tuple(Preempt(victim.ref, at) for victim in preemption.victims)
-    absorbed = (Absorb(preemption.leaving),) if preemption.leaving else ()
+    booking = _book(view, preemption_plan.placed, waiting or _report_booking(resource, view, allocations, now), names)
+    preempted = tuple(Preempt(victim.ref, at) for victim in preemption_plan.victims)
+    absorbed = (Absorb(preemption_plan.leaving),) if preemption_plan.leaving else ()
     return replace(booking, claims=(*preempted, *absorbed, *booking.claims))
 
 

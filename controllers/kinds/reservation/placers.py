@@ -113,7 +113,7 @@ class PoolLease:
         return self._batch(reservation, [queued for queued in context.line if queued.spec.gang is None], context)
 
     def _batch(self, reservation: Reservation, waiting: list[Reservation], context: PlacerContext) -> Outcome:
-        """Place up to `max_batch` reservations, oldest first and always including this one, on the remaining capacity."""
+        """Place up to `max_batch` reservations, oldest first and including this one, on the remaining capacity."""
         others = [queued for queued in waiting if queued.uid != reservation.uid]
         position = next((index for index, queued in enumerate(waiting) if queued.uid == reservation.uid), len(others))
         position = min(position, context.scheduling.max_batch - 1)

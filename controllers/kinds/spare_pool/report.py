@@ -13,7 +13,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import NewMachine
 
 FLAPS = 3
-"""A spare pool is flapping if, this many times in an hour, it terminates spares that are less than an hour old."""
+"""Number of scale-downs per hour, each removing spares less than an hour old, that counts as flapping."""
 
 
 def nodes(
