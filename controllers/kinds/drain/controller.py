@@ -119,64 +119,68 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
     node = context.drain.spec.node
     previous = {(entry.project, entry.job_id): entry for entry in context.status.jobs}
     obstacles = find_obstacles(context.view.jobs, context.terms)
-    movable = (seen for seen in context.view.jobs if seen.needs_place(node) and seen.ref not in obstacles)
-    waiting = sorted(movable, key=lambda seen: seen.under_way is None)
+    movable = (
+        observed for observed in context.view.jobs if observed.needs_place(node) and observed.ref not in obstacles
+    )
+    waiting = sorted(movable, key=lambda observed: observed.under_way is None)
     targets: Mapping[Ref, Place] = {}
-    if any(seen.under_way is None for seen in waiting) and context.status.phase not in DRAIN_ENDS:
+    if any(observed.under_way is None for observed in waiting) and context.status.phase not in DRAIN_ENDS:
         reasons = {
-            seen.ref: Place(None, entry.reason, entry.would_fit)
-            for seen in waiting
-            if (entry := previous.get((seen.ref.project, jobs.name_of(seen))))
+            observed.ref: Place(None, entry.reason, entry.would_fit)
+            for observed in waiting
+            if (entry := previous.get((observed.ref.project, jobs.name_of(observed))))
         }
         targets = find_places(
             [candidate.job for candidate in waiting if candidate.job], context.view.plans, (node,), context.now, reasons
         )
     entries: list[DrainedJob] = []
     migrations: list[Apply] = []
-    for seen in context.view.jobs:
-        if not seen.here:
-            entries.append(jobs.left_job(seen, node, previous.get((seen.ref.project, jobs.name_of(seen)))))
+    for observed in context.view.jobs:
+        if not observed.here:
+            entries.append(jobs.left_job(observed, node, previous.get((observed.ref.project, jobs.name_of(observed)))))
             continue
-        result = _remaining_job(context, seen, targets.get(seen.ref), obstacles.get(seen.ref))
+        result = _remaining_job(context, observed, targets.get(observed.ref), obstacles.get(observed.ref))
         if isinstance(result, Apply):
             migrations.append(result)
-            result = jobs.entry(seen, "migrating", "is waiting for its turn", result.ref.name)
+            result = jobs.entry(observed, "migrating", "is waiting for its turn", result.ref.name)
         entries.append(result)
     return tuple(entries), tuple(migrations)
 
 
 def _remaining_job(
-    context: _ReconcileContext, seen: JobSeen, target: Place | None, obstacle: Obstacle | None
+    context: _ReconcileContext, observed: JobSeen, target: Place | None, obstacle: Obstacle | None
 ) -> DrainedJob | Apply:
     """Return the status entry for a job that is still on the node, or the migration that it needs."""
-    node, job, move = context.drain.spec.node, seen.job, seen.under_way
+    node, job, move = context.drain.spec.node, observed.job, observed.under_way
     if job is None or job.deleting:
-        return jobs.entry(seen, "stuck", f"is being deleted and is stopping on {node}")
+        return jobs.entry(observed, "stuck", f"is being deleted and is stopping on {node}")
     if context.ends_jobs and not (move is not None and jobs.is_past_returning(move)):
-        return jobs.evicted_job(seen)
-    if move is not None and seen.arrives_at(node):
-        return jobs.entry(seen, "stuck", f"is arriving from {move.status.source_node} and will move again", move.name)
+        return jobs.evicted_job(observed)
+    if move is not None and observed.arrives_at(node):
+        return jobs.entry(
+            observed, "stuck", f"is arriving from {move.status.source_node} and will move again", move.name
+        )
     if obstacle is not None:
-        return jobs.stuck_job(seen, obstacle.reason, obstacle.predicate)
+        return jobs.stuck_job(observed, obstacle.reason, obstacle.predicate)
     no_fit = (
         None
         if target is None or target.node is not None
-        else jobs.stuck_job(seen, "NoFit", target.reason, target.would_fit)
+        else jobs.stuck_job(observed, "NoFit", target.reason, target.would_fit)
     )
     if move is not None:
-        return no_fit or jobs.moving_job(seen, move)
-    if job.status.node != node and not seen.restarts_itself:
-        return jobs.entry(seen, "migrating", f"its old instance on {node} is still stopping")
+        return no_fit or jobs.moving_job(observed, move)
+    if job.status.node != node and not observed.restarts_itself:
+        return jobs.entry(observed, "migrating", f"its old instance on {node} is still stopping")
     if not job.spec.active:
-        return jobs.entry(seen, "terminated", "was stopped with `rmctl stop` and will not be started elsewhere")
+        return jobs.entry(observed, "terminated", "was stopped with `rmctl stop` and will not be started elsewhere")
     if job.status.phase == "backoff":
-        return jobs.entry(seen, "migrating", "has exited and will restart elsewhere")
-    if seen.restarts_itself:
-        return jobs.restarting_job(seen, job)
+        return jobs.entry(observed, "migrating", "has exited and will restart elsewhere")
+    if observed.restarts_itself:
+        return jobs.restarting_job(observed, job)
     if context.status.phase in DRAIN_ENDS:
-        return jobs.entry(seen, "stuck", "was still on the node when the drain timed out")
-    failure = jobs.failed_move(context.drain, seen, context.now)
-    return jobs.entry(seen, "stuck", failure) if failure else no_fit or jobs.migration_for(context.drain, seen)
+        return jobs.entry(observed, "stuck", "was still on the node when the drain timed out")
+    failure = jobs.failed_move(context.drain, observed, context.now)
+    return jobs.entry(observed, "stuck", failure) if failure else no_fit or jobs.migration_for(context.drain, observed)
 
 
 class Seen(NamedTuple):
@@ -231,9 +235,11 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     view, status = context.view, context.status
     node = view.node
     keep_machine = keeps_machine(context.drain, node)
-    occupied = any(seen.here for seen in view.jobs)
+    occupied = any(observed.here for observed in view.jobs)
     since = status.terminating_since
-    leaving = [entry for entry, seen in zip(entries, view.jobs, strict=True) if seen.here and entry.status != "stuck"]
+    leaving = [
+        entry for entry, observed in zip(entries, view.jobs, strict=True) if observed.here and entry.status != "stuck"
+    ]
     return Seen(
         occupied=occupied or (not keep_machine and bool(view.reservations)),
         moving=bool(leaving),
@@ -251,7 +257,11 @@ def _refs_to_enqueue(drain: Drain, view: DrainView, status: DrainStatus) -> tupl
     ending = {
         (entry.project, entry.job_id) for entry in status.jobs if entry.status == "terminated" or not entry.migration_id
     }
-    job_refs = [seen.ref for seen in view.jobs if seen.here and (seen.ref.project, jobs.name_of(seen)) in ending]
+    job_refs = [
+        observed.ref
+        for observed in view.jobs
+        if observed.here and (observed.ref.project, jobs.name_of(observed)) in ending
+    ]
     changed = status.phase != drain.status.phase or drain.status.started is None
     node = (Ref("node", drain.spec.node),) if changed or status.phase == "terminating" else ()
     return (*node, *job_refs, *(reservation.ref for reservation in view.reservations if changed))

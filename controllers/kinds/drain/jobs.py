@@ -64,14 +64,14 @@ class JobSeen:
         return job.status.phase != "backoff" and (move is None or move.status.target_node is None)
 
 
-def left_job(seen: JobSeen, node: str, previous: DrainedJob | None) -> DrainedJob:
+def left_job(observed: JobSeen, node: str, previous: DrainedJob | None) -> DrainedJob:
     """Return the entry for a job that has left the node. Once recorded, the outcome does not change."""
     if previous is not None and previous.status in LEFT:
         return previous
-    last = seen.migrations[-1] if seen.migrations else None
+    last = observed.migrations[-1] if observed.migrations else None
     if last is not None and last.status.outcome in (None, "done") and last.status.source_node == node:
-        return entry(seen, "migrated", f"is running on {last.status.target_node}", last.name)
-    return entry(seen, "moved", _describe_departure(seen.job))
+        return entry(observed, "migrated", f"is running on {last.status.target_node}", last.name)
+    return entry(observed, "moved", _describe_departure(observed.job))
 
 
 def _describe_departure(job: Job | None) -> str:
@@ -83,56 +83,56 @@ def _describe_departure(job: Job | None) -> str:
     return "has left the node" if ready is None or not ready.message else ready.message
 
 
-def moving_job(seen: JobSeen, move: Migration) -> DrainedJob:
+def moving_job(observed: JobSeen, move: Migration) -> DrainedJob:
     """Return the entry for a migrating job, which counts as stuck while no target node fits."""
     ready = conditions.find(move.status.conditions, "Ready")
     reason = "is waiting for its turn" if ready is None else ready.message
     stuck = move.status.phase == "placing" and bool(move.status.reason)
-    return entry(seen, "stuck" if stuck else "migrating", reason, move.name)
+    return entry(observed, "stuck" if stuck else "migrating", reason, move.name)
 
 
 def is_past_returning(move: Migration) -> bool:
     return move.status.strategy is not None and is_past_return(move.status.strategy, move.status.phase)
 
 
-def name_of(seen: JobSeen) -> str:
+def name_of(observed: JobSeen) -> str:
     """Return the job's display name, BUNDLE/ROLE/JOB."""
-    return people(seen.ref.name)
+    return people(observed.ref.name)
 
 
-def entry(seen: JobSeen, status: DrainJobState, reason: str, migration: str | None = None) -> DrainedJob:
+def entry(observed: JobSeen, status: DrainJobState, reason: str, migration: str | None = None) -> DrainedJob:
     return DrainedJob(
-        job_id=name_of(seen),
-        project=seen.ref.project,
+        job_id=name_of(observed),
+        project=observed.ref.project,
         status=status,
         migration_id=migration,
         reason=reason,
     )
 
 
-def stuck_job(seen: JobSeen, obstacle: ObstacleReason, reason: str, would_fit: str | None = None) -> DrainedJob:
-    move = seen.under_way
-    stuck = entry(seen, "stuck", reason, None if move is None else move.name)
+def stuck_job(observed: JobSeen, obstacle: ObstacleReason, reason: str, would_fit: str | None = None) -> DrainedJob:
+    move = observed.under_way
+    stuck = entry(observed, "stuck", reason, None if move is None else move.name)
     return stuck.model_copy(update={"obstacle": obstacle, "would_fit": would_fit})
 
 
-def evicted_job(seen: JobSeen) -> DrainedJob:
-    dropped = seen.is_dropped_by_eviction
+def evicted_job(observed: JobSeen) -> DrainedJob:
+    dropped = observed.is_dropped_by_eviction
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
     )
-    return entry(seen, "terminated", f"was evicted when the drain timed out; it {outcome}")
+    return entry(observed, "terminated", f"was evicted when the drain timed out; it {outcome}")
 
 
-def restarting_job(seen: JobSeen, job: Job) -> DrainedJob:
+def restarting_job(observed: JobSeen, job: Job) -> DrainedJob:
     """Return the entry for a job that leaves the node by restarting with a new spec."""
     deferred = "" if job.status.deferred is None else f": {job.status.deferred.message}"
-    return entry(seen, "migrating", f"is restarting elsewhere with its new spec{deferred}")
+    return entry(observed, "migrating", f"is restarting elsewhere with its new spec{deferred}")
 
 
-def failed_move(drain: Drain, seen: JobSeen, now: float) -> str:
+def failed_move(drain: Drain, observed: JobSeen, now: float) -> str:
     """Explain why the job's last move for this drain failed, or return an empty string if it may be retried."""
-    own = [migration for migration in seen.migrations if migration.labels.get(DRAIN_LABEL) == drain.uid]
+    own = [migration for migration in observed.migrations if migration.labels.get(DRAIN_LABEL) == drain.uid]
     if not own or own[-1].status.outcome != "aborted":
         return ""
     last = own[-1]
@@ -142,12 +142,12 @@ def failed_move(drain: Drain, seen: JobSeen, now: float) -> str:
     return f"its move failed: {last.status.reason}" if now < ended + RETRY_SECONDS else ""
 
 
-def migration_for(drain: Drain, seen: JobSeen) -> Apply:
+def migration_for(drain: Drain, observed: JobSeen) -> Apply:
     """Build a migration. Its name is derived from the drain, job and attempt number, so creating it is idempotent."""
-    assert seen.job is not None
-    job, spec = seen.job, drain.spec
+    assert observed.job is not None
+    job, spec = observed.job, drain.spec
     name = people(job.name)
-    names = {migration.name for migration in seen.migrations}
+    names = {migration.name for migration in observed.migrations}
     candidates = (
         hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2)
     )

@@ -65,45 +65,51 @@ class Terms:
 
 def find_obstacles(jobs: Sequence[JobSeen], terms: Terms) -> dict[Ref, Obstacle]:
     """Return each blocked job's obstacle. Co-located jobs move together, so one job's obstacle blocks the others."""
-    waiting = [(seen, seen.job) for seen in jobs if seen.job is not None and _has_yet_to_leave(seen, seen.job, terms)]
-    own = {seen.ref: obstacle for seen, job in waiting if (obstacle := _obstacle(seen, job, terms)) is not None}
+    waiting = [
+        (observed, observed.job)
+        for observed in jobs
+        if observed.job is not None and _has_yet_to_leave(observed, observed.job, terms)
+    ]
+    own = {
+        observed.ref: obstacle for observed, job in waiting if (obstacle := _obstacle(observed, job, terms)) is not None
+    }
     shared = {
-        seen.ref: Obstacle("CoLocated", f"must share a node with {people(sibling.name)}, which cannot move now")
-        for seen, job in waiting
-        for sibling in disruption.co_located(job, seen.siblings)
+        observed.ref: Obstacle("CoLocated", f"must share a node with {people(sibling.name)}, which cannot move now")
+        for observed, job in waiting
+        for sibling in disruption.co_located(job, observed.siblings)
         if sibling.ref in own and job.spec.active
     }
     return shared | own
 
 
-def ask(seen: JobSeen, job: Job, terms: Terms) -> Go | Wait:
+def ask(observed: JobSeen, job: Job, terms: Terms) -> Go | Wait:
     """Return the disruption check's result for moving or stopping the job."""
     if not job.spec.active:
-        return disruption.may_disturb(job, seen.siblings, Request("move", Urgency.IMMEDIATE), seen.budget)
-    move = seen.under_way
+        return disruption.may_disturb(job, observed.siblings, Request("move", Urgency.IMMEDIATE), observed.budget)
+    move = observed.under_way
     urgency = max(terms.urgency, Urgency.FORCED if move is not None and move.spec.force else Urgency.NORMAL)
-    request = disruption.move_request(job, seen.siblings, urgency, terms.strategy_for)
-    return disruption.may_disturb(job, seen.siblings, request, seen.budget)
+    request = disruption.move_request(job, observed.siblings, urgency, terms.strategy_for)
+    return disruption.may_disturb(job, observed.siblings, request, observed.budget)
 
 
-def _has_yet_to_leave(seen: JobSeen, job: Job, terms: Terms) -> bool:
-    if not seen.here or job.deleting or job.status.node != terms.spec.node or job.status.phase == "backoff":
+def _has_yet_to_leave(observed: JobSeen, job: Job, terms: Terms) -> bool:
+    if not observed.here or job.deleting or job.status.node != terms.spec.node or job.status.phase == "backoff":
         return False
-    return seen.under_way is None or not has_had_turn(seen.under_way.status.phase)
+    return observed.under_way is None or not has_had_turn(observed.under_way.status.phase)
 
 
-def _obstacle(seen: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
-    verdict = ask(seen, job, terms)
+def _obstacle(observed: JobSeen, job: Job, terms: Terms) -> Obstacle | None:
+    verdict = ask(observed, job, terms)
     if isinstance(verdict, Wait) and verdict.job.uid == job.uid and verdict.reason == "RunningToCompletion":
         return _unresponsive_node(terms) or _running_to_completion(terms)
     if not job.spec.active:
         return _disruption_obstacle(verdict)
-    persistent = _unresponsive_node(terms) or _pinned(job, terms.spec.node) or _missing_secret(seen)
+    persistent = _unresponsive_node(terms) or _pinned(job, terms.spec.node) or _missing_secret(observed)
     if persistent is not None:
         return persistent
-    if seen.restarts_itself:
+    if observed.restarts_itself:
         return _blocked_update(job)
-    return _disruption_obstacle(verdict) or (_window(terms) if seen.under_way is None else None)
+    return _disruption_obstacle(verdict) or (_window(terms) if observed.under_way is None else None)
 
 
 def _disruption_obstacle(verdict: Go | Wait) -> Obstacle | None:
@@ -143,10 +149,10 @@ def _pinned(job: Job, node: str) -> Obstacle | None:
     return Obstacle("Pinned", f"is pinned to {node} by its {volume_list}; {remedy}")
 
 
-def _missing_secret(seen: JobSeen) -> Obstacle | None:
-    if seen.missing_secret is None:
+def _missing_secret(observed: JobSeen) -> Obstacle | None:
+    if observed.missing_secret is None:
         return None
-    secret, key = seen.missing_secret.secret, seen.missing_secret.key
+    secret, key = observed.missing_secret.secret, observed.missing_secret.key
     remedy = f"set it with `rmctl secret set {secret} {key}`"
     return Obstacle("NoSecret", f"cannot restart: secret {secret} has no key {key}; {remedy}")
 

@@ -58,7 +58,7 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
         pool=None if node is None else reader.by_name(Pool, node.spec.pool),
         jobs=jobs,
         reservations=tuple(resource for resource in reservations if isinstance(resource, Reservation)),
-        plans=read_plans([seen.job for seen in jobs if seen.job is not None and seen.here], reader),
+        plans=read_plans([observed.job for observed in jobs if observed.job is not None and observed.here], reader),
         refusal="" if node is None else _termination_error(node, reader),
         served=any(claim.service for claim in claims),
         closed=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
@@ -100,13 +100,13 @@ def _sort_jobs(jobs: Iterable[JobSeen], bundles: Mapping[tuple[str, str], Bundle
         if bundle is not None
     }
 
-    def place(seen: JobSeen) -> tuple[str, str, int, int, str]:
-        key = job_key(seen.ref.name)
+    def place(observed: JobSeen) -> tuple[str, str, int, int, str]:
+        key = job_key(observed.ref.name)
         if key is None:
-            return (seen.ref.project, seen.ref.name, 0, 0, "")
-        names = order.get((seen.ref.project, key.bundle), [])
+            return (observed.ref.project, observed.ref.name, 0, 0, "")
+        names = order.get((observed.ref.project, key.bundle), [])
         index = names.index(key.job) if key.job in names else len(names)
-        return (seen.ref.project, key.bundle, ROLES.index(key.role), index, key.job)
+        return (observed.ref.project, key.bundle, ROLES.index(key.role), index, key.job)
 
     return tuple(sorted(jobs, key=place))
 

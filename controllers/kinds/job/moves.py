@@ -142,18 +142,18 @@ def _advance_phases(builder: DecisionBuilder) -> DecisionBuilder:
     """Advance through as many phases as possible, and issue the commands for the phase reached."""
     while True:
         move = move_steps.current_move(builder)
-        seen = _observe_move(builder, move)
-        phase, reason = move_rules.next_phase(move.strategy, move.phase, seen)
+        observed = _observe_move(builder, move)
+        phase, reason = move_rules.next_phase(move.strategy, move.phase, observed)
         if phase == move.phase:
-            return _issue_commands(_with_delay(builder, move), move, seen)
+            return _issue_commands(_with_delay(builder, move), move, observed)
         if not move_rules.is_past_return(move.strategy, move.phase) and phase != "aborted":
             builder, may_enter = _pass_gates(builder, phase)
             if not may_enter:
-                return _issue_commands(builder, move, seen)
+                return _issue_commands(builder, move, observed)
             if phase in ("stoppingSource", "done"):
                 builder = _switch(builder, move)
         if phase in ("aborted", "lost"):
-            builder = _fail(builder, phase, reason, seen)
+            builder = _fail(builder, phase, reason, observed)
         else:
             builder = move_steps.end(builder, phase, reason) if phase == "done" else move_steps.enter(builder, phase)
 
@@ -185,11 +185,11 @@ def _with_delay(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
     return move_steps.with_fields(builder, reason=f"cannot start on {move.target_node} yet: {error}" if error else "")
 
 
-def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -> DecisionBuilder:
+def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Seen) -> DecisionBuilder:
     """End a failed move. An update is not retried if the new instance itself failed."""
     move = move_steps.current_move(builder)
     target = builder.states.get(move.target or "")
-    if seen.target == "over":
+    if observed.target == "over":
         reason += _describe_target_failure(target)
     refused = isinstance(target, StartRefused) and target.record.code != CANCELLED
     if isinstance(target, StartRefused) and refused:
@@ -199,7 +199,7 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, seen: Seen) -
     if image and rejected is not None and not move.is_replacement:
         builder = changed(builder, status=with_refusal(builder.status, rejected, builder.now, image))
     crashed = isinstance(target, Exited) and RULES[LastExit.of(target.row).cause] is FAILURE
-    if move.is_replacement and phase == "aborted" and (refused or crashed or seen.late):
+    if move.is_replacement and phase == "aborted" and (refused or crashed or observed.late):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
     return move_steps.end(builder, phase, reason)
 
@@ -309,9 +309,9 @@ def _handover_rejection(builder: DecisionBuilder, move: Move) -> str:
     return ""
 
 
-def _issue_commands(builder: DecisionBuilder, move: Move, seen: Seen) -> DecisionBuilder:
+def _issue_commands(builder: DecisionBuilder, move: Move, observed: Seen) -> DecisionBuilder:
     records = builder.view.effects
-    commands = move_rules.orders(move.strategy, move.phase, seen, pause_ordered=f"pause/{move.number}" in records)
+    commands = move_rules.orders(move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records)
     take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
         # Otherwise it would reach a target whose node returns after the source has resumed its output.

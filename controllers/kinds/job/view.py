@@ -365,21 +365,21 @@ def _machine(node: Node) -> str:
 
 def _sibling(job: Job, now: float, *, moves: bool) -> Sibling:
     status = job.status
-    waits = (
+    is_pending = (
         status.phase == "pending"
         and job.spec.active
         and not (job.spec.placing_stopped or job.deleting or status.verdict)
     )
     planned = status.plans or conditions.find(status.conditions, "Unschedulable") is not None
     ready = conditions.find(status.conditions, "Ready")
-    untried = waits and not planned
+    untried = is_pending and not planned
     refusals = status.recent_refusals(now) if status.refusals else ()
     is_expected_soon = job.spec.active and (untried or status.phase in COMING)
     return Sibling(
         job.ref,
         Mate(job.ref, job.spec),
         untried=untried,
-        waits=waits,
+        waits=is_pending,
         planned_at=status.planned_at,
         serves=not is_expected_soon or (ready is not None and ready.status == "True"),
         node=status.node,

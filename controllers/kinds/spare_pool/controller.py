@@ -189,7 +189,7 @@ def _track_spares(resource: SparePool, view: SparePoolView, now: float) -> Spare
 
 def _failed_launches(resource: SparePool, view: SparePoolView) -> list[str]:
     """Return the spares that were provisioning in the last reconcile and have since failed."""
-    current = {seen.node.name: seen for seen in view.spares}
+    current = {spare.node.name: spare for spare in view.spares}
     awaited = (spare.name for spare in resource.status.nodes if not spare.ready)
     return [name for name in awaited if name not in current or _has_failed(current[name])]
 
