@@ -1,7 +1,7 @@
-"""The launch of a node's instance, until its agent connects.
+"""Tracks the launch of a node's instance until its agent connects.
 
-However a launch fails, the result is a `LaunchFailure`. The node then takes no jobs, so that they are scheduled again,
-its launch is not sent again, and `backoff` decides where they do not go next.
+Every kind of failure becomes a `LaunchFailure`. The node is then unschedulable, so that its jobs are rescheduled. The
+launch is not retried, and `backoff` decides what to avoid next.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT, THROTTLED, UNREACHABLE
 from rmctl.resources.values import changed
 
 UNREACHABLE_SECONDS = 60.0
-"""How long a launch is retried at a provider that does not respond, unless the provision timeout is shorter."""
+"""How long to retry a launch against an unresponsive provider, unless the provision timeout is shorter."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class LaunchView:
 
 @dataclass(frozen=True)
 class Launch:
-    """What a reconcile concludes about a node whose agent has not connected yet."""
+    """The assessment of a node whose agent has not connected yet."""
 
     phase: NodePhase
     status: MachineStatus
@@ -68,7 +68,7 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
     status = status.model_copy(update={"unreachable_since": unreachable_since})
     backoffs = () if unreachable_since is None else backoff.while_unreachable(node, view.supply, now)
     if not status.problem and (failure := _failure(node, effect, tier, status, now)) is not None:
-        seconds = now - max(status.ordered_at, view.server_started_at)  # downtime is not the provider's
+        seconds = now - max(status.ordered_at, view.server_started_at)  # server downtime is not the provider's fault
         backoffs = backoff.after(failure, max(seconds, 0.0), node, view.pool, view.supply, now)
         status = _with_problem(status, failure.problem)
     elif not effect.final and (reason := _reason_to_withdraw(node, view, effect, tier, now - status.ordered_at)):
@@ -82,19 +82,19 @@ def _begin(node: Node, view: LaunchView, status: MachineStatus) -> Launch:
         problem = f"its tier no longer has the instance type {node.spec.instance_type}"
         return Launch("terminated", _with_problem(status, problem), _not_ready("ProvisionFailed", problem))
     effect = launch_effect(node.spec.provider, 1, launch_request(node, instance, view.agents, view.default_region))
-    ready = _not_ready("Provisioning", "its machine is ordered")
+    ready = _not_ready("Provisioning", "its instance is being launched")
     return Launch("prospective", status, ready, effects=() if node.deleting else (effect,))
 
 
 def _failure(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> LaunchFailure | None:
-    """A refusal counts even while the effect stays open because an earlier call may still succeed."""
+    """Return the launch's failure, if any. A rejection counts even while an earlier call may still succeed."""
     provider, timeout = node.spec.provider, tier.provision_timeout_seconds
     error = effect.error or effect.code or "no reason given"
     if effect.state == "rejected" or (not effect.final and effect.code in REFUSALS):
-        return LaunchFailure(effect.code or "", error, f"{provider} refused the machine: {error}")
+        return LaunchFailure(effect.code or "", error, f"{provider} rejected the launch: {error}")
     if ENDED_ANNOTATION in node.annotations:
         reason = node.annotations.get(END_MESSAGE_ANNOTATION)
-        message = f"{effect.external_ref} ended before its agent connected" + (f": {reason}" if reason else "")
+        message = f"{effect.external_ref} terminated before its agent connected" + (f": {reason}" if reason else "")
         code = node.annotations.get(END_CODE_ANNOTATION, "TERMINATED")
         return LaunchFailure(code, reason or message, message, accepted=True)
     since, last_attempt_at = status.unreachable_since, effect.started_at or 0.0
@@ -117,11 +117,11 @@ def _is_unreachable(effect: EffectRecord) -> bool:
 
 
 def _reason_to_withdraw(node: Node, view: LaunchView, effect: EffectRecord, tier: Tier, age_seconds: float) -> str:
-    """Why an open launch is abandoned although the provider is not to blame, or ""."""
+    """Return why a pending launch should be abandoned through no fault of the provider, or an empty string."""
     if age_seconds >= tier.provision_timeout_seconds:
         return f"the launch was not sent within {format_duration(tier.provision_timeout_seconds)}"
     launched_for_jobs = node.spec.tier is not None and node.spec.spare is None
-    return "no job is waiting for it any more" if effect.error and launched_for_jobs and not view.has_claims else ""
+    return "no job needs it anymore" if effect.error and launched_for_jobs and not view.has_claims else ""
 
 
 def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatus, now: float) -> Launch:
@@ -133,30 +133,32 @@ def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatu
         return Launch("prospective", status, ready, cancel=() if effect.cancelled else (effect.key,))
     if effect.state != "applied":
         error = f": {effect.error}" if effect.error else ""
-        return _waiting("prospective", status, tier, f"its machine is being started{error}", now)
+        return _waiting("prospective", status, tier, f"its instance is starting{error}", now)
     if effect.cancelled or ENDED_ANNOTATION in node.annotations:
         return Launch("booting", status, failed, terminate=Terminate(issued_at=now, reason=status.problem))
-    return _waiting("booting", status, tier, f"{effect.external_ref} boots", now)
+    return _waiting("booting", status, tier, f"{effect.external_ref} is booting", now)
 
 
 def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str, now: float) -> Launch:
-    """Jobs leave at the provision timeout. The agent may still connect until the end of the startup grace."""
+    """Report a launch in progress. Jobs leave at the provision timeout; the agent may connect until the grace ends."""
     timeout_at = status.ordered_at + tier.provision_timeout_seconds
     grace_ends_at = status.ordered_at + tier.startup_grace_seconds
     expired = now >= grace_ends_at
     deadline = timeout_at if now < timeout_at else grace_ends_at
-    then = "any jobs on it are placed elsewhere then" if now < timeout_at else "the machine is terminated then"
+    consequence = "its jobs will be rescheduled" if now < timeout_at else "the instance will be terminated"
     return Launch(
         phase,
         status,
-        _not_ready("Booting", f"{progress}, until {rfc3339(float(int(deadline)))} at the latest; {then}"),
-        terminate=Terminate(issued_at=now, reason="startup grace: its agent never connected") if expired else None,
+        _not_ready("Booting", f"{progress}; unless it connects by {rfc3339(float(int(deadline)))}, {consequence}"),
+        terminate=Terminate(issued_at=now, reason="startup grace expired: its agent never connected")
+        if expired
+        else None,
         next_check=deadline if now < deadline else None,
     )
 
 
 def _with_problem(status: MachineStatus, problem: str) -> MachineStatus:
-    """The first problem stays, so that a launch fails only once."""
+    """Record a problem unless there already is one, so that a launch fails only once."""
     return status if status.problem else status.model_copy(update={"problem": problem})
 
 
