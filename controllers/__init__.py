@@ -1,1 +1,1 @@
-"""The controllers: each kind has an `observe` and a pure `decide`."""
+"""The controllers, each of which implements `observe` and a pure `decide` for one kind."""

@@ -1,4 +1,4 @@
-"""Checks a resource against others before it is stored: references, and fields that templates must provide."""
+"""Admission checks that involve other resources: references, and fields that templates must provide."""
 
 from __future__ import annotations
 
@@ -38,57 +38,57 @@ from rmctl.resources.type_patterns import is_pattern, matches
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 NODE_SERVICES = "nodeServices"
-NOT_ENABLED = "node services are an experiment that this server does not have enabled"
-ENABLE = "add experimental.nodeServices = true at the top of the file of `rmctl server --config`, and restart it"
-NO_ADDRESSES = "node services cannot use addresses of jobs"
+NOT_ENABLED = "node services are experimental and are not enabled on this server"
+ENABLE = "add experimental.nodeServices = true at the top of the `rmctl server --config` file, and restart the server"
+NO_ADDRESSES = "node services cannot reference job addresses"
 MARGIN = format_duration(FENCE_MARGIN_SECONDS)
 LEAST = f"{FENCE_MARGIN_SECONDS + LEAST_FENCE_SECONDS:g}"
 
 
 class Lookups(Protocol):
-    """The other resources: those in the store, and those in the same request."""
+    """Looks up other resources, both in the store and in the same request."""
 
     def pool(self, name: str) -> Document | None:
-        """The spec of a pool."""
+        """Return the pool's spec, or None if the pool does not exist."""
         ...
 
     def pools(self) -> Iterable[str]: ...
 
     def template(self, project: str, name: str) -> Document | None:
-        """The spec of a template."""
+        """Return the template's spec, or None if the template does not exist."""
         ...
 
     def template_names(self) -> Iterable[str]:
-        """The names of the templates of all projects."""
+        """Return the template names across all projects."""
         ...
 
     def bundle(self, project: str, name: str) -> Document | None:
-        """The spec of a bundle."""
+        """Return the bundle's spec, or None if the bundle does not exist."""
         ...
 
     def secret(self, project: str, name: str, key: str) -> bool:
-        """Whether a secret has this key."""
+        """Return True if the secret exists and contains the key."""
         ...
 
     def criteria(self) -> Collection[str]:
-        """The names that are valid in a ranking; empty if they are unknown, as without a server."""
+        """Return the valid ranking criteria. Empty if they are unknown, for example when validating offline."""
         ...
 
     def stored(self, ref: Ref) -> Spec | None:
-        """The spec of a resource before this write; None for a new one."""
+        """Return the resource's spec before this write, or None if the resource is new."""
         ...
 
     def experiment(self, name: str) -> bool:
-        """Whether the settings of the server enable this experiment."""
+        """Return True if the experiment is enabled in the server settings."""
         ...
 
     def fenced(self, pool: str) -> Iterable[str]:
-        """Jobs in a pool whose `onDisconnect` is `stop`."""
+        """Return the pool's jobs that have `onDisconnect: stop`."""
         ...
 
 
 def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
-    """The warnings about a spec that already has the right shape. Raises Invalid with every problem."""
+    """Check a spec that has passed schema validation, and return its warnings. Raises Invalid with all errors."""
     problems: list[FieldError] = []
     warnings: list[str] = []
     match spec:
@@ -104,7 +104,7 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
             problems = _node_service(ref, spec, lookups)
             warnings = list(_job_warnings("spec.job", spec.job, spec.job.requirements))
         case PoolSpec():
-            problems = _patience(ref, spec, lookups) + _criteria(spec, lookups.criteria())
+            problems = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria())
             warnings = [*_tiers_without_machine(spec), *launch_warnings(spec)]
         case ReservationSpec():
             problems = _pool("spec.pool", spec.pool, lookups)
@@ -120,14 +120,16 @@ def check(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
 
 
 def expected(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[Expected, ...]:
-    """Expand a bundle with the present templates. Raises Invalid."""
-    found = {name: lookups.template(ref.project, name) for name in template_names(spec)}
-    templates = {name: TemplateSpec.model_validate(one) for name, one in found.items() if one is not None}
+    """Expand a bundle using the current templates. Raises Invalid if it cannot be expanded."""
+    documents = {name: lookups.template(ref.project, name) for name in template_names(spec)}
+    templates = {
+        name: TemplateSpec.model_validate(spec_doc) for name, spec_doc in documents.items() if spec_doc is not None
+    }
     return expand(ref.name, spec, templates)
 
 
 def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
-    problems = _own_pool(spec, lookups) + _name_of_service(ref, lookups)
+    problems = _own_pool(spec, lookups) + _service_name_conflict(ref, lookups)
     if spec.resilience_policy is not None:
         problems += _pool("spec.resiliencePolicy.pool", spec.resilience_policy.pool, lookups)
     try:
@@ -140,7 +142,7 @@ def _bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> tuple[list[FieldErr
 
 
 def _bundle_warnings(jobs: Iterable[Expected]) -> list[str]:
-    """One warning per entry and field. The jobs include what their templates supply."""
+    """Return one warning per entry and field, including fields inherited from templates."""
     warnings = (
         text for job in jobs for text in _job_warnings(f"spec.jobs[{job.entry}]", job.spec, job.spec.requirements)
     )
@@ -148,12 +150,12 @@ def _bundle_warnings(jobs: Iterable[Expected]) -> list[str]:
 
 
 def _job_warnings(path: str, work: Work, requirements: PartialRequirements | None) -> Iterator[str]:
-    """Settings that are valid, but do not have the effect that they suggest."""
+    """Yield warnings about settings that are valid but will not have the expected effect."""
     for field, variables in (("env", work.env), ("secretEnv", work.secret_env)):
         for name in GPU_VARIABLES:
             if name in variables:
                 yield (
-                    f"{path}.{field}.{name}: ignored on nodes with GPUs, where rmctl sets it to the job's own; "
+                    f"{path}.{field}.{name}: ignored on nodes with GPUs, where rmctl sets it to the job's GPUs; "
                     "request GPUs in requirements.devices"
                 )
     if requirements is None:
@@ -166,38 +168,39 @@ def _job_warnings(path: str, work: Work, requirements: PartialRequirements | Non
         )
 
 
-def _name_of_service(ref: Ref, lookups: Lookups) -> list[FieldError]:
-    """The jobs of a node service are named like those of a bundle in its project."""
+def _service_name_conflict(ref: Ref, lookups: Lookups) -> list[FieldError]:
+    """Reject a new bundle that is named after a node service, since their job names would collide."""
     service = Ref("node-service", ref.name)
     if ref.project != PROJECT or lookups.stored(service) is None or lookups.stored(ref) is not None:
         return []
-    return [FieldError("metadata.name", f"{service} has this name, and its jobs are in project {PROJECT} too")]
+    return [FieldError("metadata.name", f"already in use by {service}, whose jobs are also in project {PROJECT}")]
 
 
 def _node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> list[FieldError]:
-    """The same rules as for a bundle with its job."""
+    """Validate a node service by the same rules as a bundle that contains its job."""
     if not lookups.experiment(NODE_SERVICES):
         return [FieldError("kind", NOT_ENABLED, ENABLE, code="experimentalNotEnabled")]
-    twin = Ref("bundle", ref.name, PROJECT)
+    bundle_ref = Ref("bundle", ref.name, PROJECT)
     pools = [spec.pool] if spec.pool is not None else sorted(lookups.pools())
     problems = _own_pool(spec, lookups) + _tiers(spec, pools, lookups)
-    if lookups.stored(twin) is not None:
-        problems.append(FieldError("metadata.name", f"{twin} in project {PROJECT} has this name, and its jobs too"))
+    if lookups.stored(bundle_ref) is not None:
+        conflict = f"already in use by {bundle_ref} in project {PROJECT}; their job names would collide"
+        problems.append(FieldError("metadata.name", conflict))
     template = lookups.template(PROJECT, template_name(ref.name, spec))
     templates = {} if template is None else {template_name(ref.name, spec): TemplateSpec.model_validate(template)}
     try:
-        made = expand_service(ref.name, spec, templates)
+        service_job = expand_service(ref.name, spec, templates)
     except Invalid as invalid:
         return [*problems, *invalid.errors]
-    jobs = [replace(made, spec=made.spec.model_copy(update={"pool": pool})) for pool in pools]
-    found = _secrets(twin, jobs[:1], lookups) + _fences(jobs, lookups)
-    found += _parameters(twin, jobs[:1], lookups) + _schedules(twin, jobs[:1], lookups)
-    found += [FieldError(field, NO_ADDRESSES) for field in dict.fromkeys(field for field, _ in _references(jobs[:1]))]
-    return problems + [in_service(error) for error in found]
+    jobs = [replace(service_job, spec=service_job.spec.model_copy(update={"pool": pool})) for pool in pools]
+    errors = _secrets(bundle_ref, jobs[:1], lookups) + _fences(jobs, lookups)
+    errors += _parameters(bundle_ref, jobs[:1], lookups) + _schedules(bundle_ref, jobs[:1], lookups)
+    errors += [FieldError(field, NO_ADDRESSES) for field in dict.fromkeys(field for field, _ in _references(jobs[:1]))]
+    return problems + [in_service(error) for error in errors]
 
 
 def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:
-    """Tiers that none of the pools has."""
+    """Report tiers that do not exist in any of the pools."""
     known = {str(tier.get("name")) for pool in pools for tier in (lookups.pool(pool) or {}).get("tiers", ())}
     return [
         _unknown(f"spec.tiers[{index}]", "tier", name, known)
@@ -207,33 +210,33 @@ def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> lis
 
 
 def _secrets(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
-    """Secrets that do not exist. All jobs of an entry get the same, so only the first is checked."""
+    """Report missing secrets. All jobs of an entry use the same secrets, so only the first job is checked."""
     return [
         error
         for job in jobs
         if job.key.role == ROLES[0] and job.spec.member == 1
-        for field, where in job.spec.secret_keys()
-        for error in _secret(ref, f"spec.jobs[{job.entry}].{field}", where, lookups)
+        for field, secret_key in job.spec.secret_keys()
+        for error in _secret(ref, f"spec.jobs[{job.entry}].{field}", secret_key, lookups)
     ]
 
 
 def _parameters(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
-    """References to parameters that a job does not have, unless its stored spec has the same ones."""
+    """Report references to undefined parameters, except those already present in the stored spec."""
     missing = _missing_parameters(jobs)
     stored = lookups.stored(ref) if missing else None
     if isinstance(stored, BundleSpec):
         with suppress(Invalid):
             missing -= _missing_parameters(expected(ref, stored, lookups))
-    places = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
-    found = [
-        FieldError(f"{places[job]}.{field}", f'no parameter "{name}"', f"add it to {places[job]}.parameters")
+    paths = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
+    errors = [
+        FieldError(f"{paths[job]}.{field}", f'no parameter "{name}"', f"add it to {paths[job]}.parameters")
         for job, field, name in sorted(missing)
     ]
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(errors))
 
 
 def _addresses(spec: BundleSpec, jobs: Iterable[Expected]) -> list[FieldError]:
-    """References to jobs that this bundle does not have, and to ports that they do not have."""
+    """Report references to jobs or ports that do not exist in this bundle."""
     primary = {job.key.job: job for job in jobs if job.key.role == ROLES[0]}
     entries = [entry.job_name for entry in spec.jobs]
     problems = []
@@ -253,32 +256,34 @@ def _addresses(spec: BundleSpec, jobs: Iterable[Expected]) -> list[FieldError]:
 
 
 def _references(jobs: Iterable[Expected]) -> Iterator[tuple[str, JobReference]]:
-    """The references to jobs, each with the path of its field."""
+    """Yield each job reference together with its field path."""
     for job in jobs:
         for field, text in job.texts_with_references():
-            yield from ((f"spec.jobs[{job.entry}].{field}", found) for found in job_references([text]))
+            yield from ((f"spec.jobs[{job.entry}].{field}", reference) for reference in job_references([text]))
 
 
 def _awaited_jobs(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[str]:
-    """Warnings about references to jobs of other bundles that do not exist: they may come later."""
-    found: dict[str, str] = {}
+    """Warn about references to missing jobs in other bundles. These are not errors: the jobs may be created later."""
+    warnings: dict[str, str] = {}
     for field, reference in _references(jobs):
         other = lookups.bundle(ref.project, reference.bundle) if reference.bundle else None
         name = f"{reference.bundle}/{reference.job}"
         if reference.bundle and reference.job not in _job_names(other):
             missing = f'bundle "{reference.bundle}"' if other is None else f"job {name}"
-            waits = f"there is no {missing} yet; the job waits for the address of {name}"
-            found.setdefault(reference.key, f"{field}: {waits}")
-    return list(found.values())
+            message = f"{missing} does not exist yet; the job will wait for the address of {name}"
+            warnings.setdefault(reference.key, f"{field}: {message}")
+    return list(warnings.values())
 
 
 def _job_names(bundle: Document | None) -> set[str]:
     entries = () if bundle is None else bundle.get("jobs", ())
-    return {member_name(entry["jobName"], at + 1) for entry in entries for at in range(int(entry.get("count", 1)))}
+    return {
+        member_name(entry["jobName"], index + 1) for entry in entries for index in range(int(entry.get("count", 1)))
+    }
 
 
 def _missing_parameters(jobs: Iterable[Expected]) -> set[tuple[str, str, str]]:
-    """(job, field, parameter)"""
+    """Return a (job, field, parameter) tuple for each reference to an undefined parameter."""
     return {
         (job.key.job, field, name.removeprefix(PARAMETER))
         for job in jobs
@@ -289,62 +294,64 @@ def _missing_parameters(jobs: Iterable[Expected]) -> set[tuple[str, str, str]]:
 
 
 def _schedules(ref: Ref, jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
-    """Fields that contradict a schedule or the lack of one, unless the stored spec has the same ones."""
-    found = _contradictions(jobs)
-    stored = lookups.stored(ref) if found else None
+    """Report fields that conflict with the schedule or require one, unless the stored spec has the same conflicts."""
+    conflicts = _schedule_conflicts(jobs)
+    stored = lookups.stored(ref) if conflicts else None
     if isinstance(stored, BundleSpec):
         with suppress(Invalid):
-            found = {
-                place: text
-                for place, text in found.items()
-                if place not in _contradictions(expected(ref, stored, lookups))
+            conflicts = {
+                location: text
+                for location, text in conflicts.items()
+                if location not in _schedule_conflicts(expected(ref, stored, lookups))
             }
-    places = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
+    paths = {job.key.job: f"spec.jobs[{job.entry}]" for job in jobs}
     return list(
-        dict.fromkeys(FieldError(f"{places[job]}.{field}", text) for (job, field), text in sorted(found.items()))
+        dict.fromkeys(FieldError(f"{paths[job]}.{field}", text) for (job, field), text in sorted(conflicts.items()))
     )
 
 
-def _contradictions(jobs: Iterable[Expected]) -> dict[tuple[str, str], str]:
-    """The problem by (job, field)."""
-    found = {}
+def _schedule_conflicts(jobs: Iterable[Expected]) -> dict[tuple[str, str], str]:
+    """Return the schedule-related errors, keyed by (job, field)."""
+    conflicts = {}
     for job in jobs:
         if job.spec.schedule is None:
             for field, text in job.texts_with_references():
                 if RUN_TIME in reference_names(text):
-                    found[job.key.job, field] = f"${{{RUN_TIME}}} has a value only in jobs with a schedule"
+                    conflicts[job.key.job, field] = f"${{{RUN_TIME}}} is only available in jobs with a schedule"
         elif job.spec.restart_on == "always":
-            found[job.key.job, "restartOn"] = "always contradicts the schedule, which starts the job again"
-    return found
+            conflicts[job.key.job, "restartOn"] = "always cannot be combined with a schedule, which restarts the job"
+    return conflicts
 
 
 def _fences(jobs: Iterable[Expected], lookups: Lookups) -> list[FieldError]:
-    """Jobs with onDisconnect `stop` in a pool that counts nodes as lost too early for it."""
-    found = {}
+    """Report jobs with `onDisconnect: stop` whose pool declares nodes lost before the job can be stopped."""
+    errors = {}
     for job in jobs:
-        limits = _limits(job.spec.pool, lookups)
+        limits = _disconnect_settings(job.spec.pool, lookups)
         if job.spec.on_disconnect == "stop" and not limits.fences:
-            problem = f"`stop` needs {MARGIN} before a node is lost, but lostSeconds of pool {job.spec.pool} is"
-            cure = f"disconnect.lostSeconds of pool {job.spec.pool}: at least {LEAST}; or onDisconnect: hold"
+            problem = f"`stop` needs {MARGIN} before a node is declared lost, but pool {job.spec.pool} has lostSeconds"
+            hint = f"set disconnect.lostSeconds to at least {LEAST} in pool {job.spec.pool}, or use onDisconnect: hold"
             path = f"spec.jobs[{job.entry}].onDisconnect"
-            found[job.entry] = FieldError(path, f"{problem} {limits.lost_seconds:g}", cure)
-    return list(found.values())
+            errors[job.entry] = FieldError(path, f"{problem} {limits.lost_seconds:g}", hint)
+    return list(errors.values())
 
 
 def _groups(jobs: Iterable[Expected]) -> list[FieldError]:
-    """A co-located group that requests too many kinds of devices from its one node."""
-    places = {job.key.job: f"spec.jobs[{job.entry}].coLocateWith" for job in jobs}
+    """Report a co-located group that requests too many kinds of devices on its node."""
+    paths = {job.key.job: f"spec.jobs[{job.entry}].coLocateWith" for job in jobs}
     primary = {job.key.job: job.spec for job in jobs if job.key.role == ROLES[0]}
-    for name, own in primary.items():
-        group = [own, *(primary[other] for other in own.co_locate_with if other in primary)]
-        asks = sum(len(asks_of(one)) for one in group)
-        if len(group) > 1 and asks > MOST_ASKS:
-            problem = f"the group requests {asks} kinds of devices on one node; at most {MOST_ASKS} are allowed"
-            return [FieldError(places[name], problem)]
+    for name, job_spec in primary.items():
+        group = [job_spec, *(primary[other] for other in job_spec.co_locate_with if other in primary)]
+        request_count = sum(len(asks_of(member)) for member in group)
+        if len(group) > 1 and request_count > MOST_ASKS:
+            problem = (
+                f"the group requests {request_count} kinds of devices on one node; at most {MOST_ASKS} are allowed"
+            )
+            return [FieldError(paths[name], problem)]
     return []
 
 
-def _limits(pool: str, lookups: Lookups) -> Disconnect:
+def _disconnect_settings(pool: str, lookups: Lookups) -> Disconnect:
     return Disconnect.model_validate((lookups.pool(pool) or {}).get("disconnect", {}))
 
 
@@ -367,16 +374,19 @@ def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:
     ]
 
 
-def _patience(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
-    held = () if spec.disconnect.fences else sorted(lookups.fenced(ref.name))
-    if not held:
+def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
+    fenced_jobs = () if spec.disconnect.fences else sorted(lookups.fenced(ref.name))
+    if not fenced_jobs:
         return []
-    problem = f"must be at least {LEAST}: {held[0]} has onDisconnect `stop`, which needs {MARGIN} before a node is lost"
+    problem = (
+        f"must be at least {LEAST}: {fenced_jobs[0]} has onDisconnect `stop`, "
+        f"which needs {MARGIN} before a node is declared lost"
+    )
     return [FieldError("spec.disconnect.lostSeconds", problem, "")]
 
 
 def _own_pool(spec: BundleSpec | NodeServiceSpec, lookups: Lookups) -> list[FieldError]:
-    """A manifest that omits `pool` never mentions the missing pool, so the error says where its name comes from."""
+    """Check `spec.pool`. If the manifest omits it, the error explains that the name is a default."""
     problems = _pool("spec.pool", spec.pool, lookups)
     if not problems or "pool" in spec.model_fields_set:
         return problems
@@ -394,9 +404,11 @@ def _pool(path: str, name: str | None, lookups: Lookups) -> list[FieldError]:
 
 def _unknown(path: str, kind: str, name: str, names: Iterable[str]) -> FieldError:
     known = sorted(names)
-    near = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
-    guess = f" (did you mean {near[0]}?)" if near else ""
-    return FieldError(path, f'no {kind} "{name}"{guess}', "" if near else f"{kind}s: {', '.join(known) or 'none yet'}")
+    close_matches = difflib.get_close_matches(name, known, n=1, cutoff=0.6)
+    suggestion = f" (did you mean {close_matches[0]}?)" if close_matches else ""
+    return FieldError(
+        path, f'no {kind} "{name}"{suggestion}', "" if close_matches else f"{kind}s: {', '.join(known) or 'none yet'}"
+    )
 
 
 def _node(ref: Ref, spec: NodeSpec, lookups: Lookups) -> list[FieldError]:
@@ -412,18 +424,18 @@ def _node(ref: Ref, spec: NodeSpec, lookups: Lookups) -> list[FieldError]:
 
 
 def _spare_templates(ref: Ref, spec: NodeSpec, lookups: Lookups) -> list[FieldError]:
-    """Unknown templates of a spare node, unless its stored spec has the same ones."""
+    """Report a spare node's unknown templates, except those already present in the stored spec."""
     if spec.spare is None:
         return []
     problems = _templates("spec.spare", spec.spare, lookups)
     stored = lookups.stored(ref) if problems else None
     spare = stored.spare if isinstance(stored, NodeSpec) else None
-    kept = set() if spare is None else {error.message for error in _templates("spec.spare", spare, lookups)}
-    return [error for error in problems if error.message not in kept]
+    existing_errors = set() if spare is None else {error.message for error in _templates("spec.spare", spare, lookups)}
+    return [error for error in problems if error.message not in existing_errors]
 
 
 def _templates(path: str, spares: SpareSpec | SparePoolSpec, lookups: Lookups) -> list[FieldError]:
-    """Unknown templates in `warmFor` and `reservedFor`."""
+    """Report unknown templates in `warmFor` and `reservedFor`."""
     templates = {*lookups.template_names()} if spares.warm_for or spares.reserved_for else set()
     return [
         _unknown(f"{path}.{field}[{index}]", "template", name, templates)
@@ -434,60 +446,62 @@ def _templates(path: str, spares: SpareSpec | SparePoolSpec, lookups: Lookups) -
 
 
 def _spare_pool(ref: Ref, spec: SparePoolSpec, lookups: Lookups) -> list[FieldError]:
-    """The name makes sure that a pool has one spare pool at most."""
+    """A spare pool must be named after its pool, which guarantees at most one per pool."""
     problems = _pool("spec.pool", spec.pool, lookups)
     if spec.pool != ref.name:
         problems.append(FieldError("spec.pool", f'must be "{ref.name}", the name of the spare-pool'))
     elif not problems:
-        with suppress(Invalid):  # a pool with errors of its own, in the same request
+        with suppress(Invalid):  # the same request may contain an invalid pool
             problems += _spare_shape(spec, parse(PoolSpec, lookups.pool(spec.pool)))
     return problems + _templates("spec", spec, lookups)
 
 
 def _spare_shape(spec: SparePoolSpec, pool: PoolSpec) -> list[FieldError]:
-    """A pool that starts no machines takes any: only its registered nodes can be spares."""
+    """Check the shape against the first elastic tier. Without one, spares are registered nodes: any shape is valid."""
     tier = pool.elastic_tier
     if tier is None:
         return []
     types, patterns = [shape.instance_type for shape in tier.candidate_instance_types], tier.instance_types
-    where = f"of tier {tier.name}, the first elastic one of pool {spec.pool}"
+    tier_label = f"tier {tier.name}, the first elastic tier in pool {spec.pool}"
     problems = []
     is_selected = matches(spec.shape.instance_type, patterns) and not is_pattern(spec.shape.instance_type)
     if spec.shape.instance_type not in types and not is_selected:
-        message = f'"{spec.shape.instance_type}" is not one {where}: {", ".join((*types, *patterns))}'
+        message = (
+            f'"{spec.shape.instance_type}" is not an instance type of {tier_label}: {", ".join((*types, *patterns))}'
+        )
         problems.append(FieldError("spec.shape.instanceType", message))
     if tier.region not in (None, spec.shape.region):
-        message = f'"{spec.shape.region}" is not that {where}: {tier.region}'
+        message = f'"{spec.shape.region}" is not the region of {tier_label}: {tier.region}'
         problems.append(FieldError("spec.shape.region", message))
     return problems
 
 
 def _alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> tuple[list[FieldError], list[str]]:
-    """Definitions can have conditions and reasons of their own, so unknown ones are only warned of."""
+    """Unknown conditions and reasons only produce warnings, because custom kinds can define their own."""
     problems = [
         error
-        for index, one in enumerate(spec.to)
-        if one.url is not None
-        for error in _secret(ref, f"spec.to[{index}].url", one.url, lookups)
+        for index, receiver in enumerate(spec.to)
+        if receiver.url is not None
+        for error in _secret(ref, f"spec.to[{index}].url", receiver.url, lookups)
     ]
     return problems, [_unknown_condition(name) for name in spec.after if name not in CONDITION_NAMES]
 
 
 def _unknown_condition(name: str) -> str:
-    near = difflib.get_close_matches(name, sorted(CONDITION_NAMES), n=1, cutoff=0.6)
-    guess = f" (did you mean {near[0]}?)" if near else ""
-    return f"spec.after.{name}: no built-in kind has this condition or reason{guess}"
+    close_matches = difflib.get_close_matches(name, sorted(CONDITION_NAMES), n=1, cutoff=0.6)
+    suggestion = f" (did you mean {close_matches[0]}?)" if close_matches else ""
+    return f"spec.after.{name}: no built-in kind has this condition or reason{suggestion}"
 
 
-def _secret(ref: Ref, path: str, where: SecretKey, lookups: Lookups) -> list[FieldError]:
-    if lookups.secret(ref.project, where.secret, where.key):
+def _secret(ref: Ref, path: str, secret_key: SecretKey, lookups: Lookups) -> list[FieldError]:
+    if lookups.secret(ref.project, secret_key.secret, secret_key.key):
         return []
-    problem = f"secret not found: {where.secret} has no key {where.key}"
-    return [FieldError(path, problem, f"rmctl secret set {where.secret} {where.key}")]
+    problem = f"secret not found: {secret_key.secret} has no key {secret_key.key}"
+    return [FieldError(path, problem, f"rmctl secret set {secret_key.secret} {secret_key.key}")]
 
 
 def _named_like_node(ref: Ref, spec: DrainSpec | InterruptionSpec, lookups: Lookups) -> list[FieldError]:
-    """The name makes sure that a node has one drain and one interruption at most."""
+    """A drain or interruption must be named after its node, which guarantees at most one of each per node."""
     if spec.node != ref.name:
         return [FieldError("spec.node", f'must be "{ref.name}", the name of the {ref.kind}')]
     if lookups.stored(ref) is None and lookups.stored(Ref("node", spec.node)) is None:

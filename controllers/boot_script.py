@@ -1,4 +1,4 @@
-"""The user data of a launched instance: a shell script that sets it up and starts the agent on the first boot.
+"""Builds the user data: a shell script that sets up an instance and starts the agent on first boot.
 
 Only the variables at the top depend on the tier. The steps below them are constant, so no value is ever parsed as
 shell code. `resources/kinds/boot_rules.py` reserves space for the steps within the provider's size limit.
@@ -129,7 +129,7 @@ fail "it has not joined after 2 minutes, and is still trying"
 
 
 def boot_script(machine: Machine, server: str, flags: Sequence[str]) -> str:
-    """`flags` are the arguments of `rmctl agent`. They override the same flags from the image and from `setup`."""
+    """Return the script. `flags` are passed to `rmctl agent`, and override flags from the image or from `setup`."""
     variables = {"settings": _settings(server, flags)}
     steps = [PRELUDE]
     if machine.install is not None:
@@ -143,11 +143,11 @@ def boot_script(machine: Machine, server: str, flags: Sequence[str]) -> str:
 
 
 def _settings(server: str, flags: Sequence[str]) -> str:
-    """Lines for the agent's environment file. systemd unescapes a value once, and again when it splits the flags."""
+    """Return the agent's environment file entries. Flags are escaped twice, since systemd unescapes them twice."""
     arguments = " ".join(_escape(_escape(flag)) for flag in flags)
     return f"\nRM_AGENTS={_escape(server)}\nRM_JOIN_TOKEN={JOIN_TOKEN}\nRMCTL_AGENT_FLAGS={arguments}\n"
 
 
 def _escape(text: str) -> str:
-    """An environment file cannot escape a line break, so all whitespace becomes a space."""
+    """Escape a value for an environment file. Line breaks cannot be escaped, so all whitespace becomes a space."""
     return re.sub(r"""[\\"' ]""", r"\\\g<0>", re.sub(r"\s", " ", text))

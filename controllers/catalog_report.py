@@ -1,4 +1,4 @@
-"""How a pool's status and conditions report the catalogs of its tiers."""
+"""Reports the state of each tier's catalog in the pool's status and conditions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 
 
 def catalog_status(tier: Tier, catalogs: Mapping[str, TierCatalog]) -> CatalogStatus | None:
-    """None for a tier that has no catalog and is not waiting for one."""
+    """Return the tier's catalog status, or None if it has no catalog and is not waiting for one."""
     catalog = catalogs.get(tier.name)
     if catalog is None or (catalog.query is None and catalog.awaits != tier.name):
         return None
@@ -32,33 +32,33 @@ def catalog_status(tier: Tier, catalogs: Mapping[str, TierCatalog]) -> CatalogSt
 
 
 def catalog_conditions(pool: Pool, catalogs: Mapping[str, TierCatalog]) -> Iterator[Condition]:
-    """The message quotes the first problem of each tier; the tier's status has all of them."""
-    texts, failed = [], False
+    """Yield the CatalogDegraded condition. It quotes each tier's first problem; the tier status lists them all."""
+    messages, failed = [], False
     for tier in pool.spec.tiers:
         catalog = catalogs.get(tier.name)
         if catalog is not None and (problems := problems_of(tier, catalog)):
             more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
-            texts.append(f"tier {tier.name}: {problems[0]}{more}")
+            messages.append(f"tier {tier.name}: {problems[0]}{more}")
             failed = failed or bool(catalog.problems)
-    if texts:
-        yield condition("CatalogDegraded", True, "LookupFailed" if failed else "NoMatchingTypes", "; ".join(texts))
+    if messages:
+        yield condition("CatalogDegraded", True, "LookupFailed" if failed else "NoMatchingTypes", "; ".join(messages))
     elif conditions.find(pool.status.conditions, "CatalogDegraded") is not None:
-        yield condition("CatalogDegraded", False, "Recovered", "no tier's catalog has a problem")
+        yield condition("CatalogDegraded", False, "Recovered", "all tier catalogs are healthy")
 
 
 def problems_of(tier: Tier, catalog: TierCatalog) -> tuple[str, ...]:
-    """Each error with its consequence. A catalog that is about to be replaced has none worth reporting."""
+    """Return each lookup error with its consequence, or nothing if the catalog is about to be replaced."""
     if catalog.awaits == tier.name:
         return ()
     has_types = bool(catalog.types)
     has_prices = any(offering.shape.price_per_hour for offering in catalog.types)
     has_zones = catalog.zones_of(tier.subnet_places, ()) is not None
     is_stock = tier.machine is not None and tier.machine.stock_image is not None
-    without_types = "no types are discovered" if tier.instance_types else "the declared types are still launched"
-    without_image = "nothing is launched" if is_stock else "EC2 resolves the parameter at each launch"
+    without_types = "no types can be discovered" if tier.instance_types else "the declared types are still launched"
+    without_image = "launches are blocked" if is_stock else "EC2 resolves the parameter at each launch"
     consequences = {
         "types": "using the last known types" if has_types else without_types,
-        "zones": "a launch may be tried in a zone that lacks the type",
+        "zones": "launches may be attempted in zones that do not offer the type",
         "prices": "using the last known prices" if has_prices else "only types with a declared price are launched",
         "subnets": "using the last known zones" if has_zones else "launches continue, but cannot choose a zone",
         "image": "using the last known image" if catalog.image else without_image,

@@ -1,4 +1,4 @@
-"""The catalogs with which a pool's jobs are placed: the stored ones, those of a plan, and those of a replay."""
+"""Selects the catalogs used for placement: stored, previewed by a plan, or recorded for a replay."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import has_new_spec
 
 Catalogs = Mapping[str, TierCatalog]
-"""By tier name."""
+"""Keyed by tier name."""
 EMPTY = TierCatalog()
 PREVIEWED = "previewed catalogs"
 
 
 def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
-    """A tier whose catalog does not answer its current spec awaits the refresh that is about to follow.
+    """Return the pool's catalogs, marking tiers whose catalog is out of date as waiting for a refresh.
 
-    So do the elastic tiers after it, which would otherwise get jobs that belong in a preferred tier. No refresh
-    follows a draft, so there a tier that can launch without a catalog does not wait.
+    Later elastic tiers wait too, since they would otherwise receive jobs that belong in a preferred tier. A draft
+    never triggers a refresh, so in a draft a tier does not wait if it can launch without a catalog.
     """
     if not scheduling.clouds:
         return {}
@@ -51,18 +51,18 @@ def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
 
 
 def use_in_draft(tx: Tx, pool: str, previewed: Catalogs) -> None:
-    """Plan with catalogs that were looked up for a pool spec that is not stored."""
+    """Make the draft use catalogs that were fetched for a pool spec that has not been stored."""
     tx.scratch[PREVIEWED, pool] = previewed
 
 
 def replay_inputs(used: Catalogs) -> Document:
-    """What a placement decision records in order to find its catalogs again."""
+    """Return the catalog revisions that a placement decision must record in order to be replayed."""
     entries = {tier: [catalog.revision, catalog.awaits] for tier, catalog in used.items()}
     return {"catalogs": entries} if entries else {}
 
 
 def replayed_catalogs(tx: Tx, pool: str, inputs: Mapping[str, Any]) -> Catalogs | None:
-    """None if a revision is no longer retained."""
+    """Load the catalogs that a decision recorded. Returns None if a revision is no longer retained."""
     replayed = {}
     for tier, (revision, awaits) in inputs.get("catalogs", {}).items():
         catalog = catalogs.find_revision(tx, pool, tier, revision) if revision else EMPTY

@@ -1,11 +1,11 @@
-"""The one rule that says whether a job may be stopped, reloaded or moved now.
+"""The disruption policy, which decides whether a job may be stopped, reloaded or moved now.
 
-The job's reconciler asks before it disturbs an instance. `plan`, `why` and `drain --dry-run` ask the same question.
+The job controller checks it before disrupting an instance, as do `plan`, `why` and `drain --dry-run`.
 
-A job's *peers* are the other jobs of its entry, across `count` and both replicas, or the other jobs of its node
-service. A ready job takes a *permit* when it is disturbed, and holds it until it is ready again or has failed. Only the
-job's own reconcile writes that permit, in the transaction that read the peers. Write transactions are serial, so the
-next job to ask sees it.
+A job's *peers* are the other jobs from the same entry (across `count` and both replicas) or the same node service. A
+ready job acquires a *permit* when it is disrupted, and holds it until it is ready again or has failed. The permit is
+written only by the job's own reconcile, in the transaction that read the peers. Write transactions are serialized, so
+the next job to check always sees it.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import people
 
 PERMIT_TIMEOUT_SECONDS = 600.0
-"""For owners without `update.readyTimeoutSeconds`."""
+"""The default for owners that do not set `update.readyTimeoutSeconds`."""
 FINAL_SHARE_OF_DRAIN = 1 / 3
-"""During this last part of its timeout, a forced drain no longer waits for other jobs."""
+"""The final fraction of a forced drain's timeout, during which it no longer waits for other jobs."""
 
 
 class Urgency(IntEnum):
@@ -34,11 +34,11 @@ class Urgency(IntEnum):
 
     NORMAL = 0
     FORCED = 1
-    """May take the last ready job: `--force`."""
+    """May disrupt the last ready job. Used by `--force`."""
     IMMEDIATE = 2
-    """Does not wait for permits either: `restart JOB`, or a forced drain that is running out of time."""
+    """Also skips waiting for permits. Used by `restart JOB`, and by a forced drain that is running out of time."""
     OVERRIDE = 3
-    """Also ends a run-to-completion job: `stop --now`, deletion, eviction."""
+    """Also terminates run-to-completion jobs. Used by `stop --now`, deletion and eviction."""
 
 
 @dataclass(frozen=True)
@@ -46,12 +46,12 @@ class Request:
     cause: DisruptionCause
     urgency: Urgency = Urgency.NORMAL
     overlap: bool = False
-    """The replacement is ready before the old instance stops."""
+    """True if the replacement becomes ready before the old instance stops."""
 
 
 @dataclass(frozen=True)
 class Budget:
-    """How many jobs of one group may be disturbed concurrently, and for how long."""
+    """Limits how many jobs in a group may be disrupted concurrently, and for how long."""
 
     max_unavailable: int = 1
     all_at_once: bool = False
@@ -74,37 +74,37 @@ class Budget:
 class Go:
     needs_permit: bool = True
     exempt: bool = False
-    """The request ignores the budget."""
+    """True if the request is exempt from the budget."""
     leaves_none_ready: bool = False
-    """The job is the last ready one of several, and nothing replaces it first. Callers warn about that."""
+    """True if this is the last ready job among its peers and is not replaced first. Callers issue a warning."""
 
 
 @dataclass(frozen=True)
 class Wait:
     reason: Literal["RunningToCompletion", "Busy", "LastReady"]
     job: Job
-    """The job to wait for: the one that is running, holds a permit, or is not ready."""
+    """The blocking job, which is still running, holds a permit, or is not ready."""
 
 
 def may_disturb(job: Job, siblings: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
-    """`siblings` are the other jobs of the same bundle or node service.
+    """Decide whether the job may be disrupted. `siblings` are the other jobs in its bundle or node service.
 
-    Co-located jobs move as one: each of them needs a go, and none waits for another's permit.
+    Co-located jobs move together: all of them must be allowed, and they do not wait for each other's permits.
     """
-    mates = co_located(job, siblings) if request.cause == "move" else []
-    moving = {job.uid, *(mate.uid for mate in mates)}
+    group = co_located(job, siblings) if request.cause == "move" else []
+    moving = {job.uid, *(member.uid for member in group)}
     others = [sibling for sibling in siblings if sibling.uid not in moving]
-    answers = [_judge(member, others, request, budget) for member in (job, *mates)]
-    return next((answer for answer in answers if isinstance(answer, Wait)), answers[0])
+    verdicts = [_evaluate(member, others, request, budget) for member in (job, *group)]
+    return next((verdict for verdict in verdicts if isinstance(verdict, Wait)), verdicts[0])
 
 
-def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
+def _evaluate(job: Job, others: Sequence[Job], request: Request, budget: Budget) -> Go | Wait:
     if request.urgency < Urgency.OVERRIDE and is_running_to_completion(job):
         return Wait("RunningToCompletion", job)
     if not is_serving(job):
         return Go(needs_permit=False)
     peers = peers_of(job, others, with_stopped=request.cause == "move")
-    is_last = bool(peers) and not request.overlap and not any(map(_is_undisturbed, peers))
+    is_last = bool(peers) and not request.overlap and not any(map(_is_available, peers))
     if request.urgency >= Urgency.IMMEDIATE or (budget.all_at_once and request.cause != "move"):
         return Go(exempt=True, leaves_none_ready=is_last)
     other_replica, same_group = _permit_holders(job, others)
@@ -118,14 +118,14 @@ def _judge(job: Job, others: Sequence[Job], request: Request, budget: Budget) ->
     return Go(leaves_none_ready=is_last)
 
 
-def _is_undisturbed(job: Job) -> bool:
+def _is_available(job: Job) -> bool:
     return is_serving(job) and job.status.disruption is None
 
 
 def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Job]]:
-    """Those in the other replica, and those in the job's group."""
+    """Return the permit holders in the other replica, and the permit holders in the job's own group."""
     holders = [other for other in others if other.status.disruption is not None]
-    if job.spec.node_service:  # a node that the service is leaving takes nothing from the others
+    if job.spec.node_service:  # jobs on nodes that the service is leaving do not use up the budget
         holders = [holder for holder in holders if not holder.deleting]
     other_replica = [holder for holder in holders if holder.spec.role != job.spec.role]
     return other_replica, [holder for holder in holders if is_same_group(job, holder)]
@@ -134,7 +134,10 @@ def _permit_holders(job: Job, others: Sequence[Job]) -> tuple[list[Job], list[Jo
 def move_request(
     job: Job, siblings: Sequence[Job], urgency: Urgency, chosen: Callable[[Job], Strategy | None] = lambda _: None
 ) -> Request:
-    """A move overlaps only if those of all co-located jobs do. `chosen` is a drain's strategy for a job yet to move."""
+    """Build the request for a move, which overlaps only if the moves of all co-located jobs do.
+
+    `chosen` returns the drain's strategy for a job that has not started moving.
+    """
 
     def strategy(member: Job) -> Strategy:
         move = member.status.move
@@ -144,13 +147,13 @@ def move_request(
 
 
 def is_serving(job: Job) -> bool:
-    """Whether the job has a ready instance, whichever spec that was started with."""
+    """Return True if the job has a ready instance, even one started from an older spec."""
     ready = conditions.find(job.status.conditions, "Ready")
     return job.status.phase == "running" and (job.status.kept or (ready is not None and ready.status == "True"))
 
 
 def is_running_to_completion(job: Job) -> bool:
-    """Whether the job's work has an end and may have begun."""
+    """Return True if the job runs to completion and may already have started."""
     is_cron_run = job.spec.by_clock and job.status.schedule is not None
     if not job.spec.run_to_completion and not is_cron_run:
         return False
@@ -162,9 +165,9 @@ def is_same_group(job: Job, other: Job) -> bool:
 
 
 def peers_of(job: Job, siblings: Sequence[Job], *, with_stopped: bool) -> list[Job]:
-    """The jobs that could serve in place of this one.
+    """Return the jobs that could serve in place of this job.
 
-    A job that an operator has stopped counts only `with_stopped`: it must not block updates forever.
+    Jobs stopped by an operator are included only if `with_stopped` is set, so that they do not block updates forever.
     """
     return [
         other
@@ -176,21 +179,21 @@ def peers_of(job: Job, siblings: Sequence[Job], *, with_stopped: bool) -> list[J
 
 
 def co_located(job: Job, siblings: Sequence[Job]) -> list[Job]:
-    """The jobs that must share a node with this one."""
+    """Return the siblings that must share a node with this job."""
     names = job.spec.co_locate_with
     return [other for other in siblings if other.spec.role == job.spec.role and other.spec.job_name in names]
 
 
 def urgency_of_drain(drain: Drain, now: float) -> Urgency:
-    """An interruption is a forced drain."""
+    """Return the drain's current urgency. An interruption counts as a forced drain."""
     if not drain.runs or not (drain.spec.force or drain.status.force):
         return Urgency.NORMAL
-    hurry = drain_hurries_at(drain)
-    return Urgency.IMMEDIATE if hurry is not None and now >= hurry else Urgency.FORCED
+    immediate_at = drain_hurries_at(drain)
+    return Urgency.IMMEDIATE if immediate_at is not None and now >= immediate_at else Urgency.FORCED
 
 
 def drain_hurries_at(drain: Drain) -> float | None:
-    """When a forced drain stops waiting for permits, in unix seconds."""
+    """Return the Unix time at which a forced drain stops waiting for permits."""
     started, ends_at = drain.status.started, drain.status.ends_at
     return None if started is None or ends_at is None else ends_at - (ends_at - started) * FINAL_SHARE_OF_DRAIN
 
@@ -209,15 +212,15 @@ ACTIVITY: dict[DisruptionCause, str] = {
 
 
 def explain(wait: Wait, cause: DisruptionCause) -> str:
-    """What a job is waiting for and what would help, as a clause that follows "is waiting: "."""
+    """Describe what the job is waiting for and how to proceed. The caller prefixes this with "is waiting: "."""
     name, permit = people(wait.job.name), wait.job.status.disruption
     match wait.reason:
         case "RunningToCompletion":
-            return f"{name} is running to completion; `rmctl stop {name} --now` ends it"
+            return f"{name} is running to completion; run `rmctl stop {name} --now` to end it"
         case "Busy":
             activity = cause if permit is None else permit.cause
             end = "exit" if activity in ("stop", "deletion") else "be ready again"
-            return f"{name} is {ACTIVITY[activity]}, and has to {end} first"
+            return f"{name} is {ACTIVITY[activity]} and must {end} first"
         case "LastReady":
-            way_out = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
-            return f"it is the last ready job, and {name} is not ready; {way_out} does not wait"
+            override = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
+            return f"it is the last ready job, and {name} is not ready; use {override} to proceed anyway"

@@ -1,4 +1,4 @@
-"""Expands a bundle into its jobs: one for each copy and entry, with templates, overrides and rules applied."""
+"""Expands a bundle into one job per replica and entry, applying templates, overrides and placement rules."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from rmctl.resources.substitution import OWN_PORT, reference_names
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 INSTANCE_FINALIZER = "rmctl/instance"
-"""Stays on a job until none of its instances can be alive."""
+"""Remains on a job until none of its instances can still be running."""
 JOBS_FINALIZER = "rmctl/jobs"
-"""Stays on a bundle or a node service until all of its jobs are deleted."""
+"""Remains on a bundle or node service until all its jobs are deleted."""
 BUNDLE_LABEL = "rmctl/bundle"
 ROLE_LABEL = "rmctl/role"
 JOB_LABEL = "rmctl/job"
@@ -45,16 +45,16 @@ RULES = (
 )
 PROCESS = {"command", "image", "container", "working_dir", "env", "secret_env", "parameters", "restarted_at", "node"}
 POLICY = {"essential", "on_runtime_failure", "max_restarts_per_hour"}
-"""Requirements about failures: changing them does not restart a running instance."""
+"""The failure policy fields. Changing them does not restart a running instance."""
 
 MOST_FINGERPRINTS = 4096
 _fingerprints: dict[int, tuple[JobSpec, str]] = {}
-"""Run fingerprints by the identity of the spec, which is frozen and is kept here so that its id stays its own."""
+"""Caches run fingerprints by `id(spec)`. Each entry references its frozen spec, so the id cannot be reused."""
 
 
 @dataclass(frozen=True)
 class Expected:
-    """A job that should exist. `document` is its spec without defaults; `entry` is the index of its entry."""
+    """A job that should exist. `document` is its spec without defaults, and `entry` is its index in `spec.jobs`."""
 
     key: JobKey
     entry: int
@@ -62,10 +62,10 @@ class Expected:
     spec: JobSpec
     labels: Mapping[str, str]
     texts: Mapping[str, str] = field(default_factory=dict)
-    """The texts of all files of the bundle, by digest."""
+    """The contents of all the bundle's files, keyed by digest."""
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
-        """Field and text wherever `${…}` is replaced."""
+        """Yield (field, text) for every string that is subject to `${…}` substitution."""
         yield from self.spec.texts_with_references()
         for path, file in self.spec.files.items():
             if file.fill and file.digest is not None:
@@ -73,7 +73,7 @@ class Expected:
 
     @cached_property
     def references(self) -> tuple[JobReference, ...]:
-        """The other jobs whose addresses its texts contain."""
+        """The references to other jobs' addresses in this job's spec and files."""
         ready_lists = {each_field(path) for path, file in self.spec.files.items() if file.ready}
         references = (
             reference._replace(field=READY) if field in ready_lists else reference
@@ -84,14 +84,14 @@ class Expected:
 
 
 def template_names(spec: BundleSpec) -> tuple[str, ...]:
-    """The templates that a bundle would read, whether they exist or not."""
+    """Return the names of the templates that the bundle uses, whether or not they exist."""
     return tuple(dict.fromkeys(map(_template, spec.jobs)))
 
 
 def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -> tuple[Expected, ...]:
-    """The jobs of a bundle, the primary's first, each copy in the order of the entries.
+    """Return the bundle's jobs in entry order, with the primary replica first.
 
-    Raises Invalid with every problem that appears once templates and rules are applied.
+    Raises Invalid with all errors found after applying templates and placement rules.
     """
     errors: list[FieldError] = []
     merged: list[Document] = []
@@ -100,25 +100,25 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
         template = templates.get(_template(entry))
         if entry.template is not None and template is None:
             errors.append(FieldError(f"spec.jobs[{index}].template", f'no template "{entry.template}"'))
-        texts |= {digest_of(text): text for given in (entry, template) if given is not None for text in given.texts}
+        texts |= {digest_of(text): text for source in (entry, template) if source is not None for text in source.texts}
         merged.append(_merged(entry, template))
         if not merged[index].get("command") and not merged[index].get("image"):
-            problem = f'required (no template "{_template(entry)}" gives one)'
+            problem = f'required (not provided by template "{_template(entry)}")'
             errors.append(FieldError(f"spec.jobs[{index}].command", problem))
-        found = probe_problem(entry, merged[index])
-        if found is not None:
-            errors.append(FieldError(f"spec.jobs[{index}].{found[0]}", found[1]))
+        probe_error = probe_problem(entry, merged[index])
+        if probe_error is not None:
+            errors.append(FieldError(f"spec.jobs[{index}].{probe_error[0]}", probe_error[1]))
     rules = _Rules(*_rules_of_jobs(spec))
     expected = [
-        made
+        job
         for role in ROLES[: spec.replica_count]
         for index, entry in enumerate(spec.jobs)
         for member in range(1, entry.count + 1)
-        if (made := _job(name, role, spec, index, member, merged[index], rules, errors)) is not None
+        if (job := _job(name, role, spec, index, member, merged[index], rules, errors)) is not None
     ]
-    expected = [_with_user_labels(replace(made, texts=texts) if texts else made) for made in expected]
-    errors += [error for made in expected for error in _without_port(made)]
-    ports = {made.key.job: made.spec.requirements.host_ports for made in expected}
+    expected = [_with_reference_labels(replace(job, texts=texts) if texts else job) for job in expected]
+    errors += [error for job in expected for error in _without_port(job)]
+    ports = {job.key.job: job.spec.requirements.host_ports for job in expected}
     errors += problems(spec, ports, rules.together)
     if errors:
         raise Invalid(list(dict.fromkeys(errors)))
@@ -126,83 +126,86 @@ def expand(name: str, spec: BundleSpec, templates: Mapping[str, TemplateSpec]) -
 
 
 class Interruptions(NamedTuple):
-    """The existing jobs that a change of their bundle restarts, and those that it ends."""
+    """The existing jobs that a bundle change would restart or terminate."""
 
     restarts: tuple[JobKey, ...]
     ends: tuple[JobKey, ...]
 
 
 def interruptions(
-    existing: Mapping[JobKey, JobSpec], wanted: Iterable[Expected], runs: Mapping[JobKey, str] | None = None
+    existing: Mapping[JobKey, JobSpec], desired: Iterable[Expected], runs: Mapping[JobKey, str] | None = None
 ) -> Interruptions:
-    """A job ends if the bundle has no such job any more, or if it is stopped and would need a restart.
+    """Classify the affected jobs. A job ends if it was removed from the bundle, or is stopped and would need a restart.
 
-    `runs` has the run fingerprints of the present instances.
+    `runs` holds the run fingerprints of the current instances.
     """
-    specs, runs = {made.key: made.spec for made in wanted}, runs or {}
+    specs, runs = {job.key: job.spec for job in desired}, runs or {}
     changed = [
         key for key, spec in specs.items() if key in existing and restarts(existing[key], spec, runs.get(key, ""))
     ]
-    rest = {key for key in changed if not existing[key].active or specs[key].schedule is not None}
-    ends = [key for key in existing if key not in specs or key in rest]
+    idle = {key for key in changed if not existing[key].active or specs[key].schedule is not None}
+    ends = [key for key in existing if key not in specs or key in idle]
     return Interruptions(tuple(key for key in changed if key not in ends), tuple(ends))
 
 
-def restarts(now: JobSpec, wanted: JobSpec, run: str = "") -> bool:
-    """Whether the wanted spec ends the present instance. A run by the clock finishes as it began.
+def restarts(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
+    """Return True if the desired spec terminates the current instance. A cron run finishes with its original spec.
 
-    `run` is the run fingerprint of the instance. It is not that of `now` while the image of `now` is being pulled.
+    `run` is the instance's run fingerprint. It differs from the current spec's while that spec's image is being pulled.
     """
-    return another_run(now, wanted, run) and not (now.by_clock and wanted.by_clock)
+    return another_run(current, desired, run) and not (current.by_clock and desired.by_clock)
 
 
-def another_run(now: JobSpec, wanted: JobSpec, run: str = "") -> bool:
-    """Whether the wanted spec restarts the instance. An earlier restart of the job alone is not undone."""
-    restarted = latest((now.restarted_at, wanted.restarted_at))
-    return run_fingerprint(wanted.model_copy(update={"restarted_at": restarted})) not in (run_fingerprint(now), run)
+def another_run(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
+    """Return True if the desired spec needs a new instance. An earlier restart of the individual job is preserved."""
+    restarted = latest((current.restarted_at, desired.restarted_at))
+    return run_fingerprint(desired.model_copy(update={"restarted_at": restarted})) not in (
+        run_fingerprint(current),
+        run,
+    )
 
 
 def _merged(entry: JobEntry, template: TemplateSpec | None) -> Document:
-    """An entry merged over its template, with the default requirements, its images, and its files by digest."""
-    given = {} if template is None else _as_given(template, _template(entry))
-    document = with_defaults(over_template(without(_as_given(entry), *RULES), given))
-    images = [*given.get("images", ()), *filter(None, [document.get("image")])]
+    """Merge an entry over its template, adding default requirements, the image list and the file digests."""
+    inherited = {} if template is None else _explicit_fields(template, _template(entry))
+    document = with_defaults(over_template(without(_explicit_fields(entry), *RULES), inherited))
+    images = [*inherited.get("images", ()), *filter(None, [document.get("image")])]
     return {**document, **({"images": list(dict.fromkeys(images))} if images else {})}
 
 
-def _as_given(work: GivenWork, template: str | None = None) -> Document:
-    """The fields that an entry or a template sets, with its files in the form that jobs store."""
+def _explicit_fields(work: GivenWork, template: str | None = None) -> Document:
+    """Return the fields that an entry or template sets explicitly, with files converted to their stored form."""
     document = work.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True, exclude={"files"})
-    files = {path: _written(stored(source, template)) for path, source in work.files.items()}
+    files = {path: _file_document(stored(source, template)) for path, source in work.files.items()}
     return {**document, **({"files": files} if files else {})}
 
 
 def _template(entry: JobEntry) -> str:
-    """The name of the template that the entry uses, if there is one."""
+    """Return the entry's template name, which defaults to the job name. The template may not exist."""
     return entry.template or entry.job_name
 
 
-def _written(file: JobFile) -> Document:
+def _file_document(file: JobFile) -> Document:
     return file.model_dump(mode="json", by_alias=True, exclude_defaults=True)
 
 
 class _Rules(NamedTuple):
-    """By job: those on its node, itself included, and those on other nodes."""
+    """For each job, the jobs that must share its node (including itself) and the jobs that must not."""
 
     together: Mapping[str, frozenset[str]]
     separate: Mapping[str, frozenset[str]]
 
 
 def _rules_of_jobs(spec: BundleSpec) -> _Rules:
-    """A rule that names an entry means all of its jobs. Without such a rule they need not share a node."""
+    """Expand entry rules into job rules. An entry's jobs share a node only if a rule names the entry."""
     members = {entry.job_name: entry.members for entry in spec.jobs}
     joined, separated = groups(spec), separated_jobs(spec)
     together, separate = {}, {}
-    for name, own in members.items():
+    for name, entry_jobs in members.items():
         shared = _members_of(joined[name], members) if len(joined[name]) > 1 else frozenset()
         others = _members_of(separated[name], members)
-        together.update({job: shared | {job} for job in own})
-        separate.update({job: others - {job} for job in own})
+        together.update({job: shared | {job} for job in entry_jobs})
+        separate.update({job: others - {job} for job in entry_jobs})
     return _Rules(together, separate)
 
 
@@ -234,14 +237,14 @@ def _job(
     if backup and spec.resilience_policy is not None and not spec.resilience_policy.essential:
         requirements["essential"] = False
     document: Document = {
-        **_tidy(without(merged, "backupParameterOverrides", "parameters", "requirements")),
+        **_normalize(without(merged, "backupParameterOverrides", "parameters", "requirements")),
         "bundle": key.bundle,
         "role": key.role,
         "index": int(backup),
         "pool": _pool(spec, backup=backup),
         "jobName": key.job,
         "template": entry.template or entry.job_name,
-        "requirements": _tidy(requirements),
+        "requirements": _normalize(requirements),
         **({"parameters": parameters} if parameters else {}),
         **_from_bundle(spec, entry, key.job, rules, backup=backup),
     }
@@ -250,10 +253,12 @@ def _job(
     except Invalid as invalid:
         errors.extend(invalid.errors)
         return None
-    found = [*_without_image(parsed), *_misplaced_files(parsed)]
+    field_errors = [*_without_image(parsed), *_misplaced_files(parsed)]
     if parsed.run_to_completion and parsed.restart_on == "always":
-        found.append(("runToCompletion", "true cannot be combined with restartOn: always, which never completes"))
-    errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in found)
+        field_errors.append(
+            ("runToCompletion", "true cannot be combined with restartOn: always, which never completes")
+        )
+    errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)
     labels = {
         BUNDLE_LABEL: key.bundle,
         ROLE_LABEL: key.role,
@@ -264,37 +269,37 @@ def _job(
     return Expected(key, index, document, parsed, labels)
 
 
-def _with_user_labels(made: Expected) -> Expected:
-    """With a label for each other bundle whose jobs it refers to: those wake this one when they move."""
-    others = {uses_label(one.bundle): "true" for one in made.references if one.bundle}
-    return replace(made, labels={**made.labels, USES_OTHERS: "true", **others}) if others else made
+def _with_reference_labels(job: Expected) -> Expected:
+    """Add a label for each other bundle that the job references, so that it is enqueued when those jobs move."""
+    others = {uses_label(reference.bundle): "true" for reference in job.references if reference.bundle}
+    return replace(job, labels={**job.labels, USES_OTHERS: "true", **others}) if others else job
 
 
-def _without_port(made: Expected) -> Iterator[FieldError]:
-    """Texts that contain the port of a job that has none."""
-    if not made.spec.requirements.required_host_ports:
-        for field, text in made.texts_with_references():
+def _without_port(job: Expected) -> Iterator[FieldError]:
+    """Report references to the job's own port if it has no ports."""
+    if not job.spec.requirements.required_host_ports:
+        for field, text in job.texts_with_references():
             if OWN_PORT in reference_names(text):
                 problem = f"${{{OWN_PORT}}} has no value: the job has no requiredHostPorts"
-                yield FieldError(f"spec.jobs[{made.entry}].{field}", problem)
+                yield FieldError(f"spec.jobs[{job.entry}].{field}", problem)
 
 
 def _without_image(spec: JobSpec) -> Iterator[tuple[str, str]]:
-    """Fields that are of no use to this job, since only containers have them."""
+    """Report container settings that do not apply to this job."""
     mapped = [port for port in spec.requirements.required_host_ports if port != host_port(port)]
     if spec.image is None:
         if spec.container is not None:
-            yield "container", "goes with an image"
+            yield "container", "requires an image"
         if spec.working_dir.startswith("/"):
-            yield "workingDir", "must stay inside the job directory; an absolute path goes with an image"
+            yield "workingDir", "must stay inside the job directory; an absolute path requires an image"
         if mapped:
-            yield "requirements.requiredHostPorts", f'"{mapped[0]}" has a port inside of a container: it needs an image'
+            yield "requirements.requiredHostPorts", f'"{mapped[0]}" maps a container port, which requires an image'
     elif mapped and spec.container is not None and spec.container.network == "host":
-        yield "requirements.requiredHostPorts", f'"{mapped[0]}": with container.network host, both ports are the same'
+        yield "requirements.requiredHostPorts", f'"{mapped[0]}": ports cannot be mapped when container.network is host'
 
 
 def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:
-    """Files that do not go together, or not with this kind of job."""
+    """Report files that conflict with each other or are not supported for this kind of job."""
     problem = nesting_problem(spec.files)
     if problem is not None:
         yield "files", problem
@@ -302,17 +307,17 @@ def _misplaced_files(spec: JobSpec) -> Iterator[tuple[str, str]]:
         if file.ready and spec.reload_signal is None:
             yield (
                 f"files.{path}.ready",
-                "true requires reloadSignal (HUP, USR1 or USR2), which announces a changed list",
+                "true requires reloadSignal (HUP, USR1 or USR2), which notifies the job when the list changes",
             )
         if path.startswith("/") and spec.image is None:
-            yield "files", f'"{path}" must be relative to the job directory; an absolute path goes with an image'
+            yield "files", f'"{path}" must be relative to the job directory; an absolute path requires an image'
         elif spec.container is not None and path in spec.container.volumes:
-            yield "files", f'"{path}" is a volume of the container already'
+            yield "files", f'"{path}" is already a container volume'
 
 
 def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, backup: bool) -> Document:
-    """The fields that the bundle sets on each job, and the combined rules of the entry, without defaults."""
-    restarted_at = spec.restarted_at if entry.schedule is None else None  # no restart of a bundle starts a run
+    """Return the job's bundle-level fields and combined placement rules, omitting defaults."""
+    restarted_at = spec.restarted_at if entry.schedule is None else None  # a bundle restart skips cron jobs
     start = entry.start_date_time or (None if spec.start_date_time is None else rfc3339(spec.start_date_time))
     fields: Document = {
         "startDateTime": start,
@@ -332,23 +337,23 @@ def _from_bundle(spec: BundleSpec, entry: JobEntry, job: str, rules: _Rules, *, 
 
 
 def _is_legacy_run(spec: BundleSpec, entry: JobEntry) -> bool:
-    """Whether the bundle has exactly the shape sent by `rmctl run` clients that predate `runToCompletion`.
+    """Return True if the bundle has exactly the shape sent by `rmctl run` clients that predate `runToCompletion`.
 
-    An explicit `runToCompletion` rules it out.
+    A bundle that sets `runToCompletion` explicitly never matches.
     """
     if entry.job_name != "run" or len(spec.jobs) != 1 or spec.delete_after_seconds is None:
         return False
-    given = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    fields = entry.model_dump(mode="json", by_alias=True, exclude_unset=True)
     return (
-        given.keys() <= {"jobName", "command", "image", "node", "env", "log", "requirements"}
-        and given.get("log") == {"keepMiB": LEGACY_RUN_KEEP_MIB}
-        and (given.get("requirements") or {}).get("onRuntimeFailure") == "drop"
+        fields.keys() <= {"jobName", "command", "image", "node", "env", "log", "requirements"}
+        and fields.get("log") == {"keepMiB": LEGACY_RUN_KEEP_MIB}
+        and (fields.get("requirements") or {}).get("onRuntimeFailure") == "drop"
     )
 
 
 def _pool(spec: BundleSpec, *, backup: bool) -> str:
-    own = spec.resilience_policy.pool if backup and spec.resilience_policy is not None else None
-    return own or spec.pool
+    backup_pool = spec.resilience_policy.pool if backup and spec.resilience_policy is not None else None
+    return backup_pool or spec.pool
 
 
 def _forbidden(spec: BundleSpec) -> Document | None:
@@ -363,48 +368,48 @@ def _unless(default: str, value: str) -> str | None:
     return None if value == default else value
 
 
-def _tidy(document: Document) -> Document:
-    """Write whole floats as integers."""
-    return {name: _plain(value) for name, value in document.items()}
+def _normalize(document: Document) -> Document:
+    """Convert whole-number floats to integers."""
+    return {name: _normalize_value(value) for name, value in document.items()}
 
 
-def _plain(value: Any) -> Any:
+def _normalize_value(value: Any) -> Any:
     match value:
         case float() if value.is_integer():
             return int(value)
         case dict():
-            return _tidy(value)
+            return _normalize(value)
         case list():
-            return [_plain(item) for item in value]
+            return [_normalize_value(item) for item in value]
         case _:
             return value
 
 
 def groups(spec: BundleSpec) -> dict[str, frozenset[str]]:
-    """All jobs that share a node, by job name and including the job itself.
+    """Return each job's co-location group, including the job itself, keyed by job name.
 
-    `coLocateWith` binds both sides and chains; `sameNodeDefault` chains the entries that state neither rule.
+    `coLocateWith` is symmetric and transitive. `sameNodeDefault` groups the entries that have no placement rule.
     """
     members = {entry.job_name: frozenset({entry.job_name}) for entry in spec.jobs}
-    for one, other in _bonds(spec):
-        joined = members[one] | members[other]
+    for first, second in _colocated_pairs(spec):
+        joined = members[first] | members[second]
         members.update(dict.fromkeys(joined, joined))
     return members
 
 
 def separated_jobs(spec: BundleSpec) -> dict[str, frozenset[str]]:
-    """The jobs that must not share a node, by job name. Naming one side binds both."""
+    """Return the jobs that must not share a node, keyed by job name. The rule is symmetric."""
     pairs = [(entry.job_name, other) for entry in spec.jobs for other in entry.separate_from]
-    both = pairs + [(other, one) for one, other in pairs]
+    both = pairs + [(other, name) for name, other in pairs]
     return {entry.job_name: frozenset(b for a, b in both if a == entry.job_name) for entry in spec.jobs}
 
 
 def problems(
     spec: BundleSpec, ports: Mapping[str, tuple[str, ...]], together: Mapping[str, frozenset[str]]
 ) -> Iterator[FieldError]:
-    """Rules that no node can satisfy: a group with jobs to separate, or one that requests the same port twice.
+    """Report unsatisfiable rules: co-located jobs that must also be separated, or that request the same port.
 
-    `ports` are the host ports of each job by name, templates included, and `together` the jobs on its node.
+    `ports` maps each job to its host ports, including inherited ones. `together` maps it to the jobs on its node.
     """
     joined = groups(spec)
     earlier: list[str] = []
@@ -420,26 +425,26 @@ def problems(
             }
             for port in ports.get(job, ()):
                 if port in holders:
-                    where = f"spec.jobs[{index}].requirements.requiredHostPorts"
-                    yield FieldError(where, f'{port} is taken by "{holders[port]}", which shares the node')
+                    path = f"spec.jobs[{index}].requirements.requiredHostPorts"
+                    yield FieldError(path, f'{port} is already used by co-located job "{holders[port]}"')
             earlier.append(job)
 
 
-def _bonds(spec: BundleSpec) -> Iterator[tuple[str, str]]:
+def _colocated_pairs(spec: BundleSpec) -> Iterator[tuple[str, str]]:
     for entry in spec.jobs:
         for other in entry.co_locate_with:
             yield entry.job_name, other
     if spec.intra_replica_placement.same_node_default:
-        free = [entry.job_name for entry in spec.jobs if not entry.co_locate_with and not entry.separate_from]
-        yield from pairwise(free)
+        unconstrained = [entry.job_name for entry in spec.jobs if not entry.co_locate_with and not entry.separate_from]
+        yield from pairwise(unconstrained)
 
 
 def _chain(spec: BundleSpec, start: str, end: str) -> list[str]:
-    """The shortest chain of rules that joins two jobs, for a message."""
+    """Return the shortest chain of co-location rules between two jobs, for use in error messages."""
     neighbours: dict[str, list[str]] = {}
-    for one, other in _bonds(spec):
-        neighbours.setdefault(one, []).append(other)
-        neighbours.setdefault(other, []).append(one)
+    for first, second in _colocated_pairs(spec):
+        neighbours.setdefault(first, []).append(second)
+        neighbours.setdefault(second, []).append(first)
     paths = [[start]]
     for path in paths:
         if path[-1] == end and len(path) > 1:
@@ -451,14 +456,14 @@ def _chain(spec: BundleSpec, start: str, end: str) -> list[str]:
 
 
 def run_fingerprint(spec: JobSpec) -> str:
-    """Equal for two specs if changing one into the other does not restart the instance.
+    """Return a fingerprint of the fields that restart the instance when they change.
 
-    Defaults are left out, so that spelling one out, or a new field in a later version, restarts nothing.
+    Defaults are omitted, so neither setting a default explicitly nor a new field in a later release causes a restart.
     """
-    known = _fingerprints.get(id(spec))
-    if known is not None and known[0] is spec:
-        return known[1]
-    made = fingerprint(
+    cached = _fingerprints.get(id(spec))
+    if cached is not None and cached[0] is spec:
+        return cached[1]
+    digest = fingerprint(
         {
             **spec.model_dump(mode="json", include=PROCESS, exclude_defaults=True),
             **({"files": files} if (files := _files_of_run(spec)) else {}),
@@ -467,14 +472,14 @@ def run_fingerprint(spec: JobSpec) -> str:
     )
     if len(_fingerprints) >= MOST_FINGERPRINTS:
         _fingerprints.clear()
-    _fingerprints[id(spec)] = (spec, made)
-    return made
+    _fingerprints[id(spec)] = (spec, digest)
+    return digest
 
 
 def _files_of_run(spec: JobSpec) -> Document:
-    """The files as far as a change of them restarts the instance.
+    """Return the file data that restarts the instance when it changes.
 
-    With a reload signal, texts are written beside the running instance. A container gets no new mount while it runs.
+    With a reload signal, text files are updated in place. However, mounts cannot be added to a running container.
     """
     if spec.reload_signal is None:
         return {path: file.content for path, file in spec.files.items()}

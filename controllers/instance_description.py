@@ -1,7 +1,7 @@
-"""The one description of a cloud instance, and what derives from it.
+"""The single description of a cloud instance, and the values derived from it.
 
-The description is stored in the node's spec when the launch is decided. The shape that the scheduler plans with, the
-launch request and the agent's flags are functions of it, so the node that boots is the node that was planned.
+The description is stored in the node's spec when the launch is decided. The shape used for scheduling, the launch
+request and the agent's flags are all derived from it, so the node that boots matches the node that was planned.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 
 GPU = "gpu"
 PROCESS = "process"
-"""The driver that starts commands, which every agent has."""
+"""The driver that runs plain commands. Every agent supports it."""
 NO_SETTINGS = Machine()
 
 
@@ -37,7 +37,7 @@ def describe(tier: Tier, shape: InstanceShape, catalog: TierCatalog = NO_CATALOG
 
 
 def description_of(node: Node, pool: PoolSpec | None) -> InstanceDescription | None:
-    """None for a node that joined on its own. A node from an earlier release is described by its tier, if possible."""
+    """Return the node's description, or None if it joined on its own. Nodes from older releases use their tier's."""
     if node.spec.provider == "agent" or node.spec.instance is not None:
         return node.spec.instance
     tier = None if pool is None else pool.tier(node.spec.tier or "")
@@ -46,17 +46,19 @@ def description_of(node: Node, pool: PoolSpec | None) -> InstanceDescription | N
 
 
 def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
-    """An empty instance as the scheduler sees it."""
+    """Return the scheduler's view of an empty instance."""
     machine = machine or NO_SETTINGS
     capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
     drivers = (PROCESS, CONTAINER) if machine.containers else (PROCESS,)
     reported = dict.fromkeys((*capability_labels(shape.capabilities), *map(driver_label, drivers)), "1")
-    atoms = [
+    gpus = [
         Atom(gpu.id, GPU, tuple(gpu.attributes.items()), position=position)
         for position, gpu in enumerate(planned_devices(shape))
     ]
-    board = node_devices(atoms) if atoms else None
-    return Shape(shape.instance_type, capacity, {**machine.labels, **reported}, board=board, price=shape.price_per_hour)
+    devices = node_devices(gpus) if gpus else None
+    return Shape(
+        shape.instance_type, capacity, {**machine.labels, **reported}, board=devices, price=shape.price_per_hour
+    )
 
 
 def planned_devices(shape: InstanceShape) -> tuple[Device, ...]:
@@ -64,17 +66,17 @@ def planned_devices(shape: InstanceShape) -> tuple[Device, ...]:
 
 
 def place_of(spec: NodeSpec) -> str:
-    """The entry of `Tier.places` in which the instance is launched."""
+    """Return the `Tier.places` entry that the instance is launched in."""
     return (spec.zone if spec.provider == "oci" else spec.subnet or spec.zone) or ""
 
 
 def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
-    """The options of `rmctl agent` with which the instance reports what was planned."""
+    """Return the `rmctl agent` flags that make the instance report its planned name, zone and labels."""
     flags = ["--node", node.name]
     if node.spec.zone:
         flags += ["--zone", node.spec.zone]
     for capability in instance.shape.capabilities:
-        if capability_problem(capability) is None:  # a stored pool may have names that the agent refuses
+        if capability_problem(capability) is None:  # a stored pool may have names that the agent rejects
             flags += ["--capability", capability]
     for key, value in sorted(instance.machine.labels.items()):
         flags += ["--label", f"{key}={value}"]
@@ -84,7 +86,7 @@ def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
 
 
 def launch_request(node: Node, instance: InstanceDescription, server: str, default_region: str) -> MachineRequest:
-    """Everything that the provider is told. `server` is the address to which the agent connects."""
+    """Build the launch request for the provider. `server` is the address that the agent connects to."""
     spec, machine, shape = node.spec, instance.machine, instance.shape
     flexible = spec.provider == "oci" and is_flexible(shape.instance_type, instance.flexible)
     size = flexible_size(shape) if flexible else FlexibleSize(0, 0)

@@ -1,4 +1,4 @@
-"""Which instance types a tier can launch, given its spec and its catalog, and why others are left out."""
+"""Selects the instance types that a tier can launch from its spec and catalog, and explains the exclusions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.resources.type_patterns import is_pattern, matches
 
 
 class Exclusion(Enum):
-    """Why a type that a pattern matches is not launched."""
+    """The reason why a type is excluded even though it matches a pattern."""
 
     ARCHITECTURE = auto()
     FLEXIBLE = auto()
@@ -23,7 +23,7 @@ class Exclusion(Enum):
 
 
 def shapes_of(tier: Tier, catalog: TierCatalog) -> tuple[InstanceShape, ...]:
-    """In the order in which they are tried: by price, or else the declared types and then each pattern's, by price."""
+    """Return the shapes in launch order: by price, or else declared types first and then each pattern's by price."""
     shapes = [_priced(tier, catalog, shape) for shape in tier.candidate_instance_types]
     taken = {shape.instance_type for shape in shapes}
     for pattern in tier.instance_types:
@@ -39,9 +39,9 @@ def is_declared(tier: Tier, instance_type: str) -> bool:
 
 
 def obstacle_of(tier: Tier, catalog: TierCatalog) -> str:
-    """Why the catalog keeps the tier from launching anything, or ""."""
+    """Return the reason why the catalog blocks all launches in the tier, or an empty string."""
     if catalog.awaits == tier.name:
-        return f"it is waiting for {tier.kind} to report its {_subjects(tier)}"
+        return f"it is waiting for {tier.kind} to report its {_awaited_data(tier)}"
     if catalog.awaits:
         return f"tier {catalog.awaits} is tried first, and is waiting for its provider's catalog"
     if tier.machine is not None and tier.machine.stock_image is not None and not catalog.image:
@@ -54,7 +54,7 @@ def obstacle_of(tier: Tier, catalog: TierCatalog) -> str:
 
 
 def empty_patterns(tier: Tier, catalog: TierCatalog) -> Iterator[str]:
-    """An explanation for each pattern that selects nothing, unless the provider's error is the explanation."""
+    """Yield an explanation for each pattern that matches nothing, unless a provider error already explains it."""
     if catalog.query is None or "types" in catalog.problems:
         return
     for pattern in tier.instance_types:
@@ -65,11 +65,11 @@ def empty_patterns(tier: Tier, catalog: TierCatalog) -> Iterator[str]:
         if not offerings:
             is_family = "." not in pattern and not is_pattern(pattern)
             hint = f'; for a whole family, write "{pattern}.*"' if is_family else ""
-            yield f'"{pattern}" matches no instance type of {tier.kind} in {catalog.query.region}{hint}'
+            yield f'"{pattern}" matches no {tier.kind} instance type in {catalog.query.region}{hint}'
         elif Exclusion.NO_PRICE not in reasons or "prices" not in catalog.problems:
             nearest = max((reason for reason in reasons if reason), key=lambda reason: reason.value)
             example = next(offering for offering in offerings if _exclusion(tier, catalog, offering) is nearest)
-            reason = _words(nearest, tier, catalog, example)
+            reason = _describe_exclusion(nearest, tier, catalog, example)
             yield f'"{pattern}" matches no usable type: {example.shape.instance_type} {reason}'
 
 
@@ -93,10 +93,10 @@ def _exclusion(tier: Tier, catalog: TierCatalog, offering: Offering) -> Exclusio
     return None
 
 
-def _words(exclusion: Exclusion, tier: Tier, catalog: TierCatalog, offering: Offering) -> str:
+def _describe_exclusion(exclusion: Exclusion, tier: Tier, catalog: TierCatalog, offering: Offering) -> str:
     match exclusion:
         case Exclusion.ARCHITECTURE:
-            return f"is {offering.architecture}, which is not the tier's machine.architecture"
+            return f"is {offering.architecture}, which does not match the tier's machine.architecture"
         case Exclusion.FLEXIBLE:
             return "has a flexible size; declare it in candidateInstanceTypes"
         case Exclusion.ZONES:
@@ -107,11 +107,11 @@ def _words(exclusion: Exclusion, tier: Tier, catalog: TierCatalog, offering: Off
         case Exclusion.NO_DRIVERS:
             return "has GPUs, and a stock image has no drivers; use machine.image, or install them in machine.setup"
         case Exclusion.NO_PRICE:
-            return f"has no {tier.launch_mode} price from {tier.kind}; give it one in the tier's prices"
+            return f"has no {tier.launch_mode} price from {tier.kind}; set one in the tier's prices"
 
 
 def _priced(tier: Tier, catalog: TierCatalog, declared: InstanceShape) -> InstanceShape:
-    """A declared type without a price gets the one that it would have if it were not declared."""
+    """Fill in a declared type's missing price from the tier's price overrides or from the catalog."""
     if declared.price_per_hour is not None:
         return declared
     offering = catalog.offering(declared.instance_type)
@@ -129,7 +129,7 @@ def _price(shape: InstanceShape) -> float:
     return math.inf if shape.price_per_hour is None else shape.price_per_hour
 
 
-def _subjects(tier: Tier) -> str:
+def _awaited_data(tier: Tier) -> str:
     if tier.instance_types:
         return "instance types and prices"
     if tier.machine is not None and tier.machine.stock_image is not None:

@@ -1,4 +1,4 @@
-"""Keeps an idle instance that may hold the only copy of a volume, and reports that on its node and its pool."""
+"""Retains idle instances that may hold the only copy of a volume, and reports this on the node and pool."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ MAX_NAMED_NODES = 5
 
 
 def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> Sequence[Job]:
-    """The jobs whose volumes keep the node's instance. They are looked up only if it could be idle."""
+    """Return the jobs that have volumes on the node. The lookup is skipped unless the instance could be idle."""
     in_use = any(not claim.service for claim in allocations)
     return () if in_use or node.spec.provider == "agent" or node.is_spare else reader.jobs_with_volumes_on(node.name)
 
 
 def node_condition(node: Node, jobs: Sequence[Job]) -> Condition:
-    """The message names no job, since it is visible to every project."""
+    """Return the Retained condition. The message omits job names, since it is visible to every project."""
     message = (
-        f"is idle, but is not terminated: it holds the volumes of {counted(len(jobs), 'job')}. "
-        f"`rmctl why node/{node.name}` says how to release it"
+        f"is idle, but is retained because it holds volumes for {counted(len(jobs), 'job')}. "
+        f"Run `rmctl why node/{node.name}` to see how to release it"
     )
     return condition(RETAINED, True, "Volumes", message)
 
@@ -34,7 +34,7 @@ def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:
     names = sorted(node.name for node in nodes if is_retained(node.status.conditions))
     if names:
         listed = ", ".join(names[:MAX_NAMED_NODES]) + (", …" if len(names) > MAX_NAMED_NODES else "")
-        message = f"volumes are keeping {counted(len(names), 'idle instance')} past idleSeconds: {listed}"
+        message = f"{counted(len(names), 'idle instance')} retained past idleSeconds because of volumes: {listed}"
         yield condition(RETAINED, True, "Volumes", f"{message}. See `rmctl why node/{names[0]}`")
 
 

@@ -1,6 +1,6 @@
-"""The tiers that launch no more instances for one job, because of what the job did with earlier ones.
+"""Stops a tier from launching more instances for a job, based on what happened to the job's earlier instances.
 
-Provider failures never count here. They close a place for every job, through `Supply`.
+Provider failures never count here. They trigger a backoff for all jobs, through `Supply`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import people
 
 NOT_ON_DISK = {"subnets", "tags", "labels", "capacity_reservation"}
-"""The launch settings that have no effect on what an instance can run."""
+"""The launch settings that do not affect what an instance can run."""
 
 
 def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: float) -> dict[str, str]:
-    """By tier name, why it launches nothing for this job and what would help."""
+    """Return the tiers that cannot launch instances for this job, each with the reason and a suggested fix."""
     if not status.launches and not status.refusals:
         return {}
     elastic = [tier for tier in pool.spec.tiers if tier.scale_out == "elastic"]
@@ -29,7 +29,7 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
     refusals = {refusal.machine_image: refusal for refusal in image_refusals(status, now)}
     return {
         tier.name: (
-            f"{refusal.node}, a new instance with the same image, refused the job ({refusal.reason}); "
+            f"{refusal.node}, a new instance with the same image, rejected the job ({refusal.reason}); "
             f"fix the job or the tier's `machine`, or retry with `rmctl restart {people(job.name)}`"
         )
         for tier in (elastic if refusals else ())
@@ -38,22 +38,22 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
 
 
 def hourly_limit(job: Job, status: JobStatus, pool: Pool, now: float) -> str:
-    """The message for a job that has reached `machinesPerJobPerHour`, or ""."""
+    """Return an explanation if the job has reached `machinesPerJobPerHour`, or an empty string."""
     limit = pool.spec.limits.machines_per_job_per_hour
     used = [launch for launch in status.launches if launch.used_up_at is not None and now - launch.used_up_at < HOUR]
     if len(used) < limit:
         return ""
     instances = counted(len(used), "instance")
     return (
-        f"the job has used up {instances} within an hour, and machinesPerJobPerHour of pool {pool.name} is {limit}; "
-        f"`rmctl restart {people(job.name)}` resets the count"
+        f"the job has used up {instances} within an hour, and pool {pool.name} has machinesPerJobPerHour {limit}; "
+        f"run `rmctl restart {people(job.name)}` to reset the count"
     )
 
 
 def image_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
-    """The refusals that hold for every instance with the same machine image.
+    """Return the rejections that apply to every instance with the same machine image.
 
-    A machine image never gains a program. A registry may gain a container image, so a failed pull expires.
+    A missing program is permanent for a machine image. A failed pull expires, since the image may be pushed later.
     """
     return tuple(
         refusal
@@ -63,7 +63,7 @@ def image_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
 
 
 def machine_image(instance: InstanceDescription) -> str:
-    """Equal for instances that boot with the same software and credentials, whatever their tier, type and zone."""
+    """Return a fingerprint of the instance's software and credentials, independent of its tier, type and zone."""
     settings = instance.machine.model_dump(mode="json", exclude=NOT_ON_DISK, exclude_defaults=True)
     return fingerprint([settings, instance.model_dump(mode="json", include={"root_volume"})])[:16]
 

@@ -1,4 +1,4 @@
-"""The launch and the termination of a node's instance, as the node controller, the audit and `why` read them."""
+"""Keys and annotations for instance launches and terminations, shared by the node controller, audit and `why`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from rmctl.resources.records.effect import EffectRecord
 
 LAUNCH_KEY = "run/1"
-"""A node has one instance. After a failed launch, its jobs get another node."""
+"""Each node is launched only once. After a failed launch, its jobs are assigned to another node."""
 TERMINATION_PREFIX = "terminate/"
 END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION = "rmctl/machine-end-code", "rmctl/machine-end-message"
-"""The provider's reason why a node's instance ended, if it gave one."""
+"""The provider's reason for terminating the node's instance, if it reported one."""
 ZONE_ANNOTATION = "rmctl/machine-zone"
-"""The zone that the provider chose, for a node whose zone was unknown at the launch."""
+"""The zone that the provider chose, if the zone was unknown at launch time."""
 CONSOLE_EVENT = "MachineConsole"
-"""An event of the pool, since it has to outlive the node. Its payload has `node`, `tier` and `lines`."""
+"""Recorded on the pool, since it must outlive the node. The payload has `node`, `tier` and `lines`."""
 
 
 def termination_number(effect: EffectRecord) -> int:
@@ -22,6 +22,6 @@ def termination_number(effect: EffectRecord) -> int:
 
 
 def last_termination(effects: Iterable[EffectRecord]) -> EffectRecord | None:
-    """There are several if one was rejected, as earlier releases did after a refusal."""
+    """Return the latest termination. There can be several, because earlier releases retried under a new key."""
     terminations = (effect for effect in effects if effect.key.startswith(TERMINATION_PREFIX))
     return max(terminations, key=termination_number, default=None)

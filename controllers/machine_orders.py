@@ -1,6 +1,6 @@
-"""The one way to get capacity: an existing node, or the launch of an instance together with its planned node.
+"""Finds capacity for a request, either on an existing node or by planning the launch of a new instance.
 
-Pending jobs, moves, updates and spares all use a `Provisioner`. So do `why`, `plan` and drains, to predict them.
+Pending jobs, moves, updates and spares all use a `Provisioner`. `why`, `plan` and drains use it for predictions.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ from rmctl.resources.records.machine import NewMachine
 
 class Assignment(NamedTuple):
     request: Request
-    """The request that `plan` answers."""
+    """The request that `plan` was computed for."""
     plan: Plan
     placed: Placed | None = None
     """None if the request is unschedulable."""
     machine: NewMachine | None = None
-    """The instance to launch, if `placed` is on a new one."""
+    """The instance to launch, if `placed` refers to a new node."""
 
 
 @dataclass(frozen=True)
 class Provisioner:
-    """One pool at one instant. It is pure: the caller commits the launches that it returns."""
+    """Assigns capacity from a snapshot of one pool. It has no side effects: the caller commits any launches."""
 
     pool: Pool
     scheduling: Scheduling
     supply: Supply
     closed: Mapping[str, str] = field(default_factory=dict)
-    """The tiers that launch nothing for the job at hand, with the reason."""
+    """The tiers that cannot launch instances for the current job, mapped to the reason."""
     policy: PoolPolicy = field(init=False)
 
     def __post_init__(self) -> None:
@@ -53,12 +53,12 @@ class Provisioner:
         object.__setattr__(self, "policy", with_closed_tiers(policy, self.closed))
 
     def for_job(self, job: Job, status: JobStatus, now: float) -> Provisioner:
-        """With the limits that follow from this job's earlier instances."""
+        """Return a copy that applies the launch limits resulting from this job's earlier instances."""
         closed = closed_tiers(job, status, self.pool, self.supply, now)
         return self if closed == self.closed else replace(self, closed=closed)
 
     def after(self, machine: NewMachine) -> Provisioner:
-        """With the budget that is left after this launch."""
+        """Return a copy with this launch deducted from the budget."""
         return replace(self, supply=replace(self.supply, spent=self.supply.spent + (machine.price or 0.0)))
 
     def assign(
@@ -71,52 +71,54 @@ class Provisioner:
         first: int = 0,
         full: bool = False,
     ) -> Assignment:
-        """Find a node for the request, or plan an instance whose name follows from `identity`.
+        """Find a node for the request, or plan a new instance whose name is derived from `identity`.
 
-        The plan ranks the `first` best nodes. A `full` plan accounts for every node, and is slower.
+        The plan ranks only the `first` best nodes. A `full` plan covers every node, and is slower.
         """
         search = partial(plan, seed=seed) if full else partial(place, seed=seed, first=first)
         result = search(request, fleet, self.policy)
-        match answer := result.answer:
+        match outcome := result.answer:
             case Provision():
-                machine = self.launch(answer, identity)
+                machine = self.launch(outcome, identity)
                 devices = granted_devices(request, node_of(machine), binpack=True)
-                return Assignment(request, result, Placed(machine.node, answer.tier, answer.violated, devices), machine)
+                return Assignment(
+                    request, result, Placed(machine.node, outcome.tier, outcome.violated, devices), machine
+                )
             case Placed():
-                for name in self._used_spares(request, answer, fleet):
+                for name in self._used_spares(request, outcome, fleet):
                     pinned = replace(request, pin=name)
                     reuse = search(pinned, fleet, self.policy)
-                    if isinstance(reuse.answer, Placed) and len(reuse.answer.violated) <= len(answer.violated):
+                    if isinstance(reuse.answer, Placed) and len(reuse.answer.violated) <= len(outcome.violated):
                         return Assignment(pinned, reuse, reuse.answer)
-                return Assignment(request, result, answer)
+                return Assignment(request, result, outcome)
             case _:
                 return Assignment(request, result)
 
-    def launch(self, answer: Provision, identity: str, fields: Mapping[str, Any] | None = None) -> NewMachine:
-        """The instance for this answer, in the first place that may have one. `fields` are added to its node's spec."""
-        tier, supply = self.pool.spec.tier(answer.tier), self.supply
+    def launch(self, provision: Provision, identity: str, fields: Mapping[str, Any] | None = None) -> NewMachine:
+        """Plan the instance for a Provision, in the first available location. `fields` are added to the node's spec."""
+        tier, supply = self.pool.spec.tier(provision.tier), self.supply
         assert tier is not None
         shape = next(
             shape
             for shape in supply.shapes(tier)
-            if shape.instance_type == answer.shape.instance_type
-            and planned_shape(shape, tier.machine).capacity == answer.shape.capacity
+            if shape.instance_type == provision.shape.instance_type
+            and planned_shape(shape, tier.machine).capacity == provision.shape.capacity
         )
         places = supply.open_places(tier, shape.instance_type)
-        if places == ("",):  # the tier leaves the zone open, but the job may have to join others in theirs
-            places = answer.zones or places
-        allowed = [place for place in places if not answer.zones or supply.zone_of(tier, place) in answer.zones]
+        if places == ("",):  # the tier allows any zone, but the job may need the same zone as its siblings
+            places = provision.zones or places
+        allowed = [place for place in places if not provision.zones or supply.zone_of(tier, place) in provision.zones]
         return new_machine(identity, self.pool, tier, shape, (allowed or places)[0], supply, fields)
 
-    def _used_spares(self, request: Request, answer: Placed, fleet: FleetView) -> Iterator[str]:
-        """If the answer would consume a spare: the idle former spares of its tier that are at least as warm.
+    def _used_spares(self, request: Request, placed: Placed, fleet: FleetView) -> Iterator[str]:
+        """If the placement would consume a spare, yield idle former spares in its tier that are at least as warm.
 
-        Taking one of those is just as fast, and saves the launch of a replacement.
+        Reusing a former spare is just as fast, and avoids launching a replacement.
         """
-        spare = fleet.node(answer.node)
-        if spare is None or not spare.unconsumed_spare or request.pin is not None or answer.inside is not None:
+        spare = fleet.node(placed.node)
+        if spare is None or not spare.unconsumed_spare or request.pin is not None or placed.inside is not None:
             return
-        if not any(tier.elastic and tier.name == answer.tier for tier in self.policy.tiers):
+        if not any(tier.elastic and tier.name == placed.tier for tier in self.policy.tiers):
             return
         for node in fleet.pool(request.pool):
             was_spare = node.spare is not None and not node.unconsumed_spare and node.tier == spare.tier
@@ -126,7 +128,7 @@ class Provisioner:
 
 
 def with_closed_tiers(policy: PoolPolicy, closed: Mapping[str, str]) -> PoolPolicy:
-    """A closed tier launches nothing. Its existing nodes can still be used."""
+    """Disable launches in the given tiers. Their existing nodes can still be used."""
     if not closed:
         return policy
     tiers = (replace(tier, closed=tier.closed or closed.get(tier.name, "")) for tier in policy.tiers)
@@ -140,19 +142,19 @@ def new_machine(
     shape: InstanceShape,
     place: str,
     supply: Supply,
-    more: Mapping[str, Any] | None = None,
+    extra_fields: Mapping[str, Any] | None = None,
 ) -> NewMachine:
-    """A machine in a place of its tier, which is a subnet or a zone, or "" for any.
+    """Plan an instance in one of the tier's locations: a subnet, a zone, or "" for any.
 
-    The name of the node follows from `identity`, so that a pass that is repeated orders no second one. `more` are
-    fields of the node's spec.
+    The node name is derived from `identity`, so a repeated reconcile does not launch a second instance. The last
+    argument holds extra fields for the node's spec.
     """
     planned = planned_shape(shape, tier.machine)
     return NewMachine(
-        node=f"{_label(tier.name)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}",
+        node=f"{_name_prefix(tier.name)}{hashlib.sha256(identity.encode()).hexdigest()[:8]}",
         pool=pool.name,
         tier=tier.name,
-        spec={**_spec(pool, tier, shape, place, supply), **(more or {})},
+        spec={**_spec(pool, tier, shape, place, supply), **(extra_fields or {})},
         amounts={"vcpu": planned.capacity.capacity_milli, "cores": planned.capacity.cores, "memory": shape.memory_mib},
         devices=planned_devices(shape),
         labels=planned.labels,
@@ -162,10 +164,10 @@ def new_machine(
     )
 
 
-def _label(tier: str) -> str:
-    """The start of a node's name. A stored tier may have a name that is not a DNS label."""
-    words = re.sub(r"[^a-z0-9]+", "-", tier.lower()).strip("-") if label_problem(tier) else tier
-    return f"{words[:54]}-" if words else ""
+def _name_prefix(tier: str) -> str:
+    """Return the prefix for node names. A stored tier's name may not be a valid DNS label."""
+    prefix = re.sub(r"[^a-z0-9]+", "-", tier.lower()).strip("-") if label_problem(tier) else tier
+    return f"{prefix[:54]}-" if prefix else ""
 
 
 def _spec(pool: Pool, tier: Tier, shape: InstanceShape, place: str, supply: Supply) -> Document:

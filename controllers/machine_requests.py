@@ -1,6 +1,6 @@
-"""Orders for machines: what a pass over a node asks of a cloud, and how it reads the answer.
+"""Launch and terminate requests for cloud instances, and the error codes that providers return.
 
-`launch_effect` and `terminate_effect` make the effects. The drivers of `controllers/providers/machines` carry them out.
+`launch_effect` and `terminate_effect` build the effects. The drivers in `controllers/providers/machines` apply them.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from rmctl.resources.records.effect import Effect
 
 RUN, TERMINATE = "RunMachine", "TerminateMachine"
 ENDED_ANNOTATION = "rmctl/machine-ended"
-"""Of a node whose machine its provider no longer has: since when that is known."""
+"""Set on a node to record when its instance was first found to be gone."""
 UNREACHABLE_BACKOFF_SECONDS = 180.0
-"""How long a tier is avoided after its provider has not responded to a launch."""
+"""How long a tier is avoided after a launch gets no response from the provider."""
 CREDENTIALS_SECONDS = 300.0
-"""How long nothing is ordered in a place after a refusal of the server's credentials."""
+"""How long launches in a location are suspended after the provider rejects the server's credentials."""
 JOIN_TOKEN = TOKEN_PLACEHOLDER
-"""In `userData`: the driver puts the join token of the effect here."""
+"""A placeholder in `userData`, which the driver replaces with the effect's join token."""
 
 Refusal = Literal[
     "NO_CAPACITY",
@@ -41,28 +41,28 @@ Refusal = Literal[
     "EXPIRED",
     "PROTECTED",
 ]
-"""The codes of rejected effects."""
+"""The error codes for rejected effects."""
 REFUSALS: Mapping[Refusal, str] = MappingProxyType(
     {
-        "NO_CAPACITY": "the zone has no such machine now: try another zone or type, and this one again in minutes",
-        "SUBNET_FULL": "the subnet has no free address: try another subnet",
-        "NOT_OFFERED": "the zone does not have this type at all: leave the two out for hours",
-        "QUOTA": "the account may not have more of these: try another tier, and tell people",
-        "CREDENTIALS": "the server's credentials are refused: tell people, and ask again in minutes",
-        "INVALID": "the request is wrong: tell people; the same request fails again",
-        "TERMINATED": "the machine was launched and has ended: order the next one",
-        "RECLAIMED": "the provider has taken the machine back: order the next one",
-        "EXPIRED": "the outcome was unknown for so long that a retry could launch a second machine: order the next one",
-        "PROTECTED": "the machine is protected from termination: tell people",
+        "NO_CAPACITY": "insufficient capacity in the zone: try another zone or type, and retry after a few minutes",
+        "SUBNET_FULL": "the subnet has no free addresses: try another subnet",
+        "NOT_OFFERED": "the type is not offered in the zone: avoid this combination for several hours",
+        "QUOTA": "the account's quota is exhausted: try another tier, and notify the operator",
+        "CREDENTIALS": "the server's credentials were rejected: notify the operator, and retry after a few minutes",
+        "INVALID": "the request is invalid, so a retry would fail too: notify the operator",
+        "TERMINATED": "the instance was launched and has been terminated: launch a replacement",
+        "RECLAIMED": "the provider has reclaimed the instance: launch a replacement",
+        "EXPIRED": "the outcome was unknown for so long that a retry could create a duplicate: launch a replacement",
+        "PROTECTED": "the instance has termination protection: notify the operator",
     }
 )
-"""What a pass does about each."""
+"""The meaning of each code, and how the controller responds to it."""
 
 
 class MachineRequest(Frozen):
-    """Everything that a launch sends, but the join token. Equal requests of one effect are one machine.
+    """All launch parameters except the join token. Repeating an effect's request yields the same instance.
 
-    Effects store it without its defaults. A new field's default must therefore leave the provider's call unchanged.
+    Effects store the request without defaults, so a new field's default must leave the provider call unchanged.
     """
 
     node: Text
@@ -76,33 +76,33 @@ class MachineRequest(Frozen):
     capacity_reservation: Text | None = None
     launch_template: LaunchTemplate | None = None
     image: Text = ""
-    """Empty for the image of the launch template."""
+    """Empty to use the launch template's image."""
     containers: Bool = False
-    """Whether the instance runs containers, which then need to reach its role's credentials."""
+    """True if the instance runs containers, which need access to its role's credentials."""
     security_groups: tuple[Text, ...] = ()
     instance_profile: Text | None = None
     root_volume: RootVolume | None = None
     tags: dict[Text, Text] = Field(default_factory=dict)
     vcpus: Count = 0
-    """With `memory_mib`, the nominal size to request for a flexible OCI shape; 0 for other types."""
+    """Together with `memory_mib`, the nominal size to request for a flexible OCI shape. 0 for other types."""
     memory_mib: Annotated[Count, Field(alias="memoryMiB")] = 0
     user_data: Text = ""
-    """The script of the first boot: see `boot_script`."""
+    """The first-boot script. See `boot_script`."""
 
 
 @dataclass(frozen=True)
 class Machine:
-    """A machine of this fleet, as its provider lists it."""
+    """An instance in this fleet, as listed by its provider."""
 
     provider_id: str
-    """REGION/ID"""
+    """In the form REGION/ID."""
     node: str
     effect: str
-    """The id of the effect that launched it."""
+    """The id of the effect that launched the instance."""
     state: Literal["starting", "running", "stopped", "ended"]
     launched_at: float
     reason: Refusal | None = None
-    """Why it ended, unless somebody terminated it. Capacity may turn out to be missing after the launch."""
+    """Why the instance ended, unless it was terminated on request. Capacity errors can surface after the launch."""
     message: str = ""
     tags: Mapping[str, str] = field(default_factory=dict)
     instance_type: str = ""
@@ -110,22 +110,22 @@ class Machine:
 
     @property
     def stands(self) -> bool:
-        """Whether it exists, and so may cost money."""
+        """True if the instance still exists, and may therefore incur charges."""
         return self.state != "ended"
 
 
 def launch_effect(provider: str, number: int, request: MachineRequest) -> Effect:
-    """The effect that launches the machine of a node, at the attempt `number`."""
+    """Return the effect that launches a node's instance. `number` is the attempt number."""
     document = request.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     return Effect(RUN, f"run/{number}", provider, document, target=request.node)
 
 
 def terminate_effect(provider: str, number: int, node: str, provider_id: str) -> Effect:
-    """The effect that terminates the machine of a node."""
+    """Return the effect that terminates a node's instance."""
     request = {"node": node, "providerId": provider_id}
     return Effect(TERMINATE, f"terminate/{number}", provider, request, target=node)
 
 
 def client_token(effect: str, request: Mapping[str, object]) -> str:
-    """The token by which a provider recognises a repeated request: 64 hexadecimal digits."""
+    """Return the idempotency token for a request, as 64 hexadecimal digits."""
     return hashlib.sha256(canonical({"effect": effect, "request": request}).encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""The manager: the runtime's parts, started and stopped in their order."""
+"""The controller manager, which starts and stops the runtime's components in order."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from rmctl.store.maintenance import retention
 from rmctl.store.store import Store
 
 SETTINGS = "settings"
-"""The owner of an effects hold that comes from the server's settings, and ends with that setting."""
+"""The owner of an effects hold that was set by the server's settings, and is released when the setting is removed."""
 
 
 class Manager:
-    """Runs controllers over one store, in production and in simulation alike."""
+    """Runs the controllers against one store, both in production and in simulation."""
 
     def __init__(
         self,
@@ -46,9 +46,9 @@ class Manager:
         scheduling: Scheduling = PLAIN,
         membership: Membership | None = None,
     ) -> None:
-        """With `dry` effects are recorded and not carried out. Without `retention` finished work is kept forever.
+        """With `dry`, effects are recorded but not applied. Without `retention`, finished work is retained forever.
 
-        A shared store needs a `membership`.
+        A shared store requires a `membership`.
         """
         self._membership = membership
         self.store = store
@@ -83,7 +83,7 @@ class Manager:
         self._taken_over = False
 
     def take_over(self) -> None:
-        """Void the claims of earlier servers. Call it before any other part of this server claims keys."""
+        """Expire the claims of previous servers. Must be called before any other component claims keys."""
         if not self._taken_over:
             if self._membership is not None:
                 self._membership.start()
@@ -91,10 +91,10 @@ class Manager:
             self._taken_over = True
 
     def start(self) -> None:
-        """Take over from earlier servers, unless that is done, and run."""
+        """Take over from previous servers, if not already done, and start all components."""
         self.take_over()
         self.fleet.hydrate()
-        self.passes.start()  # first: effects are claimed in the transaction whose passes record them
+        self.passes.start()  # first, since effects are claimed in the transaction that records them
         for workers in self.effects:
             workers.start()
         self.hearing.start()
@@ -102,7 +102,7 @@ class Manager:
             self.upkeep.start()
 
     def stop(self) -> None:
-        """Stop passes first, then effects, so that every outcome is stored."""
+        """Stop reconciles before effect workers, so that every outcome is stored."""
         if self.upkeep is not None:
             self.upkeep.stop()
         self.hearing.stop()
@@ -112,7 +112,7 @@ class Manager:
 
 
 def _take_over(tx: Tx, *, dry: bool) -> None:
-    """Void the claims of earlier servers, and count every node's silence from now, unless other servers run."""
+    """Expire old claims and restart every node's heartbeat timeout, unless other servers are running."""
     servers.expire_overdue(tx)
     if all(server.id == tx.server for server in servers.list_live(tx)):
         queue.expire_all(tx)

@@ -1,8 +1,8 @@
-"""The effect that delivers a message of an alert.
+"""The effect that delivers an alert message.
 
-Its request holds `to`, which is {mail: ADDRESS} or {url: {secret, key}, format}, the `project` of that secret, and
-`subject`, `text` and `items`. For PagerDuty it holds `events` instead: each has an `action` and a `key`, and a trigger
-also has those three fields.
+The request contains `to`, which is {mail: ADDRESS} or {url: {secret, key}, format}, the secret's `project`, and the
+`subject`, `text` and `items`. For PagerDuty, `events` replaces the last three: each event has an `action` and a `key`,
+and trigger events also have `subject`, `text` and `items`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""The phases of a move, as a table: from what is known of both instances to the next phase and to the orders.
+"""The state machine for moves, which maps the state of both instances to the next phase and the agent commands.
 
-The point of no return is the phase `stoppingSource`. Before it the old instance, the source, serves on whatever
-happens. After it the move goes forward. Three rules keep a job from running twice:
+The `stoppingSource` phase is the point of no return. Before it, the old instance (the source) keeps serving whatever
+happens. After it, the move can only go forward. Three rules prevent a job from running twice:
 
-- An instance counts as over only if its agent said so, or if its node is lost and the job's rule gives it up.
-- After a failed move nothing starts before both instances are over.
-- A source that was paused is resumed only when the target is over.
+- An instance counts as ended only if its agent reports that, or if its node is lost and `onDisconnect` allows it.
+- After a failed move, nothing starts until both instances have ended.
+- A paused source is resumed only after the target has ended.
 """
 
 from __future__ import annotations
@@ -17,74 +17,74 @@ from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.records.messages import NOT_READY
 
 TargetState = Literal["none", "ordered", "prepared", "runs", "ready", "offers", "applied", "over"]
-"""`offers`: it is ready to take over the output of the source. `applied`: it has taken it over."""
+"""`offers`: the target is ready to take over the source's output. `applied`: it has taken over."""
 UP: dict[Strategy, TargetState] = {"stopThenStart": "prepared", "overlap": "ready", "handover": "applied"}
-"""The state of the target in which the source may stop."""
+"""The state that the target must reach before the source may stop."""
 _PROGRESS: tuple[TargetState, ...] = ("none", "ordered", "prepared", "runs", "ready", "offers", "applied")
 Order = Literal["prepare", "begin", "start", "pause", "apply", "resume", "stop source", "stop target"]
 
 
 class Seen(NamedTuple):
-    """What the server knows of a move. `late`: the deadline of the phase has passed."""
+    """The observed state of a move. `late` is True if the current phase has passed its deadline."""
 
     source_over: bool = False
     target: TargetState = "none"
     paused: bool = False
-    """The source has stopped its output and said where."""
+    """True if the source has paused its output and reported its position."""
     booting: bool = False
-    """The target's machine is still being launched."""
+    """True if the target's cloud instance is still being launched."""
     late: bool = False
     abort: str = ""
-    """Why the move is not wanted any more."""
+    """The reason why the move should be aborted, if any."""
 
 
 def has_had_turn(phase: MovePhase) -> bool:
-    """Whether the move has passed the point at which it takes its permit and its slot."""
+    """Return True if the move has passed the point where it acquires its permit and slot."""
     return phase not in ("pending", "placing", "preparing")
 
 
 def is_past_return(strategy: str, phase: str) -> bool:
-    """Whether the source was ordered to stop, so that the move cannot be aborted."""
+    """Return True if the source has been told to stop, after which the move cannot be aborted."""
     return phase == "stoppingSource" or (strategy == "stopThenStart" and phase == "startingTarget")
 
 
-def next_phase(strategy: Strategy, phase: MovePhase, seen: Seen) -> tuple[MovePhase, str]:
-    """The phase that follows now, and the reason if it ends the move. The same phase: nothing to do but to wait."""
+def next_phase(strategy: Strategy, phase: MovePhase, state: Seen) -> tuple[MovePhase, str]:
+    """Return the next phase, with a reason if it ends the move. An unchanged phase means that the move must wait."""
     if phase in ("done", "aborted", "lost"):
         return phase, ""
     if phase == "stoppingSource":
-        return _while_source_stops(strategy, seen)
+        return _while_source_stops(strategy, state)
     if is_past_return(strategy, phase):
-        if _at_least(seen.target, "ready"):
+        if _at_least(state.target, "ready"):
             return "done", ""
-        if seen.target == "over":
+        if state.target == "over":
             return "lost", "the new instance ended before it was ready"
-        if seen.late and _at_least(seen.target, "runs"):
+        if state.late and _at_least(state.target, "runs"):
             return "done", NOT_READY
-        return ("lost", "the new instance did not start in time") if seen.late else (phase, "")
-    return _before_return(strategy, phase, seen)
+        return ("lost", "the new instance did not start in time") if state.late else (phase, "")
+    return _before_commit(strategy, phase, state)
 
 
-def _before_return(strategy: Strategy, phase: MovePhase, seen: Seen) -> tuple[MovePhase, str]:
-    up = _at_least(seen.target, UP[strategy])
-    if seen.source_over:
-        if up and strategy != "stopThenStart":
+def _before_commit(strategy: Strategy, phase: MovePhase, state: Seen) -> tuple[MovePhase, str]:
+    target_ready = _at_least(state.target, UP[strategy])
+    if state.source_over:
+        if target_ready and strategy != "stopThenStart":
             return "done", "the old instance ended first"
         return "aborted", "the old instance ended first"
-    if seen.target == "over":
+    if state.target == "over":
         return "aborted", "the new instance ended"
-    if seen.abort and not (up and strategy == "handover"):  # the output would be repeated
-        return "aborted", seen.abort
-    if up:
+    if state.abort and not (target_ready and strategy == "handover"):  # aborting would duplicate output
+        return "aborted", state.abort
+    if target_ready:
         return "stoppingSource", ""
-    if phase == "preparing" and strategy != "stopThenStart" and not seen.booting:
+    if phase == "preparing" and strategy != "stopThenStart" and not state.booting:
         return "startingTarget", ""
     if strategy == "handover":
-        if phase == "startingTarget" and _at_least(seen.target, "runs"):
+        if phase == "startingTarget" and _at_least(state.target, "runs"):
             return "awaitingTarget", ""
-        if phase == "awaitingTarget" and _at_least(seen.target, "offers"):
+        if phase == "awaitingTarget" and _at_least(state.target, "offers"):
             return "cutover", ""
-    return ("aborted", f"{_WAITED_FOR[phase]} in time") if seen.late else (phase, "")
+    return ("aborted", f"{_WAITED_FOR[phase]} in time") if state.late else (phase, "")
 
 
 _WAITED_FOR: dict[MovePhase, str] = {
@@ -95,35 +95,35 @@ _WAITED_FOR: dict[MovePhase, str] = {
 }
 
 
-def _while_source_stops(strategy: Strategy, seen: Seen) -> tuple[MovePhase, str]:
-    if not seen.source_over:
-        forward = strategy != "stopThenStart" and seen.late and seen.target != "over"
+def _while_source_stops(strategy: Strategy, state: Seen) -> tuple[MovePhase, str]:
+    if not state.source_over:
+        forward = strategy != "stopThenStart" and state.late and state.target != "over"
         return (
-            ("done", "the old instance has not ended yet, and is still being stopped")
+            ("done", "the old instance has not exited yet and is still being stopped")
             if forward
             else (
                 "stoppingSource",
                 "",
             )
         )
-    if seen.target == "over":
+    if state.target == "over":
         return "lost", "both instances ended"
     return ("startingTarget", "") if strategy == "stopThenStart" else ("done", "")
 
 
-def orders(strategy: Strategy, phase: MovePhase, seen: Seen, *, pause_ordered: bool) -> frozenset[Order]:
-    """The orders that stand in a phase. Each is carried out once, however often it is repeated."""
+def orders(strategy: Strategy, phase: MovePhase, state: Seen, *, pause_ordered: bool) -> frozenset[Order]:
+    """Return the commands that apply in a phase. Each is executed only once, even if it is issued repeatedly."""
     match phase:
         case "preparing":
             return frozenset({"prepare"} if strategy == "stopThenStart" else ())
         case "startingTarget":
             return frozenset({"begin"} if strategy == "stopThenStart" else {"start"})
         case "cutover":
-            return frozenset({"pause", "apply"} if seen.paused else {"pause"})
+            return frozenset({"pause", "apply"} if state.paused else {"pause"})
         case "stoppingSource" | "done":
             return frozenset({"stop source"})
         case "aborted":
-            resume = pause_ordered and seen.target in ("over", "none")
+            resume = pause_ordered and state.target in ("over", "none")
             return frozenset({"stop target", "resume"} if resume else {"stop target"})
         case "lost":
             return frozenset({"stop source", "stop target"})

@@ -1,4 +1,4 @@
-"""The rules by which a silent node, and the instances on it, count as lost."""
+"""The rules for declaring an unresponsive node, and its instances, lost."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ RECENT_SECONDS = 600.0
 
 @dataclass(frozen=True)
 class Silence:
-    """The nodes of a pool that share a problem, among all of its nodes."""
+    """The nodes in a pool that have the same problem, and the pool's total node count."""
 
     nodes: int
     names: tuple[str, ...]
     problem: str = "silent"
 
     def exceeds(self, brake: Brake) -> bool:
-        """Whether so many nodes have the problem that they must not be replaced: its cause is probably elsewhere."""
+        """Return True if too many nodes are affected to replace them, since the cause probably lies elsewhere."""
         return len(self.names) >= brake.min_nodes and len(self.names) > brake.lost_fraction * self.nodes
 
     def describe(self, pool: str) -> str:
-        return f"{len(self.names)} of {self.nodes} nodes of pool {pool} are {self.problem}"
+        return f"{len(self.names)} of {self.nodes} nodes in pool {pool} are {self.problem}"
 
 
 def mass_failure(nodes: Iterable[Node], now: float) -> Silence:
-    """Nodes that are silent, or were lost within `RECENT_SECONDS`.
+    """Return the nodes that are unresponsive, or were lost within the last `RECENT_SECONDS`.
 
-    Without those that a person gave up, and those whose machines are taken away or terminated.
+    Excludes nodes that an operator declared lost, and nodes whose instances are being reclaimed or terminated.
     """
     listed = list(nodes)
     names = (node.name for node in listed if (until := counts_as_silent_until(node)) is not None and now < until)
@@ -42,17 +42,17 @@ def mass_failure(nodes: Iterable[Node], now: float) -> Silence:
 
 
 def is_reclaimed(node: Node) -> bool:
-    """Whether the provider has announced that it takes the machine away."""
+    """Return True if the provider has announced that it will reclaim the instance."""
     return node.labels.get(INTERRUPTION_LABEL) == "spot-interruption"
 
 
 def is_machine_ending(node: Node) -> bool:
-    """Whether the silence of the node has a known cause: its machine is taken away or terminated."""
+    """Return True if the instance is being reclaimed or terminated, which explains why it is not responding."""
     return is_reclaimed(node) or node.status.terminate is not None
 
 
 def counts_as_silent_until(node: Node) -> float | None:
-    """Until when the node counts towards a mass failure, in unix seconds. None if it does not."""
+    """Return the Unix time until which the node counts towards a mass failure, or None if it does not count."""
     status = node.status
     if status.phase not in ("silent", "lost") or status.given_up or node.deleting or is_machine_ending(node):
         return None
@@ -62,23 +62,23 @@ def counts_as_silent_until(node: Node) -> float | None:
 
 
 def unhealthy(nodes: Iterable[Node]) -> Silence:
-    """Nodes that are kept out of placement because jobs fail on them."""
+    """Return the nodes that are excluded from placement because jobs keep failing on them."""
     listed = list(nodes)
     names = [node.name for node in listed if node.status.unhealthy is not None and not node.deleting]
     return Silence(len(listed), tuple(sorted(names)), "unhealthy")
 
 
 def fenced(start: EffectRecord | None) -> bool:
-    """Whether the node itself stops the instance before the node counts as lost.
+    """Return True if the node itself stops the instance before it is declared lost.
 
-    An instance keeps the `onDisconnect` of its start. Without a record of the start nothing can be assumed.
+    An instance keeps the `onDisconnect` setting that it was started with. Without a start record, this is False.
     """
     return start is not None and start.request["spec"].get("onDisconnect") == "stop"
 
 
 def gives_up_lost_instance(rule: str, start: EffectRecord | None) -> bool:
-    """Whether the job's present `onDisconnect` rule gives an instance up once its node is lost.
+    """Return True if the job's current `onDisconnect` rule allows replacing an instance on a lost node.
 
-    `stop` promises that two instances never run at once, so an instance that its node does not stop is kept.
+    `stop` guarantees that two instances never run concurrently, so it allows this only if the node stops the instance.
     """
     return rule == "replace" or (rule == "stop" and fenced(start))

@@ -1,4 +1,4 @@
-"""Which changes of other jobs' addresses restart a job, and which jobs belong in a ready list."""
+"""Decides which peer address changes restart a job, and which jobs belong in a ready list."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from rmctl.resources.kinds.job_references import LISTS, changed_peers, job_refer
 
 
 def is_listed_as_ready(job: Job) -> bool:
-    """An instance that is about to stop is no longer the job's current one, unless the whole job is being deleted."""
+    """A stopping instance is no longer the job's current one, so only deletion needs a separate check."""
     return is_serving(job) and not job.deleting and bool(job.status.ports)
 
 
 def restarting_peers(spec: JobSpec, before: Mapping[str, str]) -> list[str]:
-    """The keys of changed addresses for which an instance that was started with those `before` has to restart.
+    """Return the keys of the changed addresses that require a restart. `before` holds the instance's addresses.
 
-    With a reload signal, files are written again instead.
+    With a reload signal, addresses that appear only in files are rewritten instead.
     """
     return _restarting(spec, changed_peers(spec.peers, before))
 
 
-def after_backup(job: Job, siblings: Iterable[Job], answer: Go | Wait) -> Go | Wait:
-    """A primary leaves the permit to a job of the backup replica that is in line to restart for new addresses too."""
-    if isinstance(answer, Wait) or not answer.needs_permit or answer.exempt or job.spec.role != "primary":
-        return answer
+def after_backup(job: Job, siblings: Iterable[Job], verdict: Go | Wait) -> Go | Wait:
+    """Make a primary yield the permit to a backup job that is also waiting to restart for new addresses."""
+    if isinstance(verdict, Wait) or not verdict.needs_permit or verdict.exempt or job.spec.role != "primary":
+        return verdict
     backups = (other for other in siblings if (other.spec.role, other.spec.entry) == ("backup", job.spec.entry))
-    return next((Wait("Busy", backup) for backup in backups if _is_in_line(backup)), answer)
+    return next((Wait("Busy", backup) for backup in backups if _awaits_address_restart(backup)), verdict)
 
 
-def _is_in_line(job: Job) -> bool:
-    """Whether its next reconcile will ask for a permit for an address restart."""
+def _awaits_address_restart(job: Job) -> bool:
+    """Return True if the job's next reconcile will request a permit to restart for new addresses."""
     deferred = job.status.deferred
     if job.deleting or was_paused(job) or not is_serving(job):
         return False
@@ -41,17 +41,17 @@ def _is_in_line(job: Job) -> bool:
     return job.status.observed_generation != job.generation and bool(restarting_peers(job.spec, job.status.peers))
 
 
-def restarts_for_peers(spec: JobSpec, present: Collection[JobSpec], wanted: Collection[JobSpec]) -> bool:
-    """Whether a job restarts because jobs of its bundle that it refers to get other ports, or another count.
+def restarts_for_peers(spec: JobSpec, current: Collection[JobSpec], desired: Collection[JobSpec]) -> bool:
+    """Return True if the job must restart because jobs that it references in its bundle change their ports or count.
 
-    `present` and `wanted` are all jobs of the bundle, before and after a change. A run by the clock is not restarted.
+    The collections hold all the bundle's jobs before and after the change. Cron runs are never restarted.
     """
-    changed = [key for key in spec.peers if _ports(key, spec.role, present) != _ports(key, spec.role, wanted)]
+    changed = [key for key in spec.peers if _ports(key, spec.role, current) != _ports(key, spec.role, desired)]
     return not spec.by_clock and bool(_restarting(spec, changed))
 
 
 def _ports(key: str, role: str, jobs: Iterable[JobSpec]) -> dict[str, list[str]]:
-    """The number of the first host port, if there is one, of each job of this copy that a reference names."""
+    """Return the first host port, if any, of each job in this replica that the reference matches."""
     reference = reference_of(key)
     return {
         job.job_name: [port.partition("/")[0] for port in job.requirements.host_ports[:1]]

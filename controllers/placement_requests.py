@@ -1,4 +1,4 @@
-"""Turns a job and its pool into a request to the placer, for passes, previews and `why`."""
+"""Builds placement requests and pool policies for reconciles, previews and `why`."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ from rmctl.resources.selectors import ANYTHING, Expression, Selector
 
 MODEL = "gpuModel"
 ROUNDING = 1e-6
-"""By which sums of prices may be off."""
+"""The tolerance for floating-point error in sums of prices."""
 SPARES: Mapping[str, SparePreference] = {"preferSpare": "prefer", "avoidSpare": "avoid", "drop": "any"}
 
 
 class Mate(NamedTuple):
-    """Another job of the same bundle."""
+    """Another job in the same bundle."""
 
     ref: Ref
     spec: JobSpec
@@ -53,19 +53,19 @@ class Mate(NamedTuple):
 
 
 def owner_of(ref: Ref) -> str:
-    """The name of a job for the placer: PROJECT/BUNDLE.ROLE.JOB."""
+    """Return the placer's name for a job, in the form PROJECT/BUNDLE.ROLE.JOB."""
     return f"{ref.project}/{ref.name}"
 
 
 def amounts_of(spec: JobSpec) -> Amounts:
-    asked = spec.requirements
-    return Amounts(milli(asked.required_capacity), asked.required_cores, asked.required_memory_mib)
+    requirements = spec.requirements
+    return Amounts(milli(requirements.required_capacity), requirements.required_cores, requirements.required_memory_mib)
 
 
 def request_for(
     ref: Ref,
     spec: JobSpec,
-    mates: Sequence[Mate],
+    siblings: Sequence[Mate],
     fleet: FleetView,
     *,
     ever_ran: bool = False,
@@ -74,23 +74,23 @@ def request_for(
     now: float | None = None,
     pin: str | None = None,
 ) -> Request:
-    """The request for this job. `mates` are the other jobs of its bundle, of both roles.
+    """Build the job's placement request, given the other jobs in both replicas of its bundle.
 
-    `pin` is the node with its data. A job of its co-located group may be bound to a node too.
+    `pin` is the node that holds the job's data. A co-located job may also be pinned to a node.
 
     The first job of a co-located group to be placed requests capacity, ports and capabilities for the whole group.
     """
-    copy = [mate for mate in mates if mate.spec.role == spec.role]
-    group = [mate for mate in copy if mate.spec.job_name in spec.co_locate_with]
-    first = not any(fleet.nodes_of(mate.owner) for mate in group)
+    replica = [sibling for sibling in siblings if sibling.spec.role == spec.role]
+    group = [sibling for sibling in replica if sibling.spec.job_name in spec.co_locate_with]
+    first = not any(fleet.nodes_of(sibling.owner) for sibling in group)
     amounts = amounts_of(spec)
-    room = amounts
-    for mate in group if first else ():
-        room = room.plus(amounts_of(mate.spec))
+    group_amounts = amounts
+    for sibling in group if first else ():
+        group_amounts = group_amounts.plus(amounts_of(sibling.spec))
     capabilities = [
         name
-        for s in (spec, *(m.spec for m in group))
-        for name in s.requirements.required_capabilities
+        for job_spec in (spec, *(member.spec for member in group))
+        for name in job_spec.requirements.required_capabilities
         if name != WHOLE_GPU
     ]
     return Request(
@@ -100,26 +100,31 @@ def request_for(
         role=spec.role,
         job=spec.job_name,
         amounts=amounts,
-        room=room,
-        pin=pin or next((s.node for s in (spec, *(m.spec for m in group)) if s.node is not None), None),
+        room=group_amounts,
+        pin=pin
+        or next(
+            (job_spec.node for job_spec in (spec, *(member.spec for member in group)) if job_spec.node is not None),
+            None,
+        ),
         ports=spec.requirements.host_ports,
-        group_ports=tuple(p for m in group for p in m.spec.requirements.host_ports) if first else (),
-        labels=capability_labels(tuple(dict.fromkeys(capabilities))) | _drivers(spec, *(m.spec for m in group)),
+        group_ports=tuple(port for member in group for port in member.spec.requirements.host_ports) if first else (),
+        labels=capability_labels(tuple(dict.fromkeys(capabilities)))
+        | _drivers(spec, *(member.spec for member in group)),
         excluded=dict(excluded or {}),
         second_chance=second_chance,
-        exclusive=exclusive(spec, mates),
+        exclusive=exclusive(spec, siblings),
         together=_owners(ref, spec, spec.co_locate_with),
         separate=_owners(ref, spec, spec.separate_from),
-        members=frozenset(mate.owner for mate in copy if mate.spec.entry == spec.entry),
-        forbid=_forbid(spec, mates, fleet),
+        members=frozenset(sibling.owner for sibling in replica if sibling.spec.entry == spec.entry),
+        forbid=_forbid(spec, siblings, fleet),
         same_zone=spec.same_az,
-        peers=frozenset(mate.owner for mate in copy),
+        peers=frozenset(sibling.owner for sibling in replica),
         images=frozenset(map(short_reference, spec.images)),
         template=spec.template,
         override_reservation=spec.override_reservation,
         spare=_spare(spec, ever_ran=ever_ran),
         devices=asks_of(spec),
-        group_devices=tuple(ask for m in group for ask in asks_of(m.spec)) if first else (),
+        group_devices=tuple(ask for member in group for ask in asks_of(member.spec)) if first else (),
         start=now,
         service=spec.node_service,
         holders=frozenset({f"{ref.project}/{spec.bundle}", owner_of(ref)}),
@@ -131,14 +136,14 @@ def _drivers(*group: JobSpec) -> dict[str, str]:
 
 
 def asks_of(spec: JobSpec) -> tuple[Ask, ...]:
-    """The requested devices: those listed, then a share of a GPU, then the whole GPU that a capability stands for."""
-    asked = spec.requirements
-    asks = list(asks_of_devices(asked.devices))
-    model = asked.required_gpu_model
+    """Return the device requests: the listed devices, then a GPU share, then a whole GPU implied by a capability."""
+    requirements = spec.requirements
+    asks = list(asks_of_devices(requirements.devices))
+    model = requirements.required_gpu_model
     selector = ANYTHING if model is None else Selector((Expression(MODEL, "In", (model,)),))
-    if asked.required_gpu_capacity is not None:
-        asks.append(Ask(GPU, 1, milli(asked.required_gpu_capacity), selector))
-    if WHOLE_GPU in asked.required_capabilities:
+    if requirements.required_gpu_capacity is not None:
+        asks.append(Ask(GPU, 1, milli(requirements.required_gpu_capacity), selector))
+    if WHOLE_GPU in requirements.required_capabilities:
         asks.append(Ask(GPU, selector=selector))
     return tuple(asks)
 
@@ -147,16 +152,20 @@ def asks_of_devices(asks: Sequence[DeviceAsk]) -> tuple[Ask, ...]:
     return tuple(Ask(ask.device_class, ask.count or 1, ask.units or WHOLE, ask.selects, ask.topology) for ask in asks)
 
 
-def exclusive(spec: JobSpec, mates: Sequence[Mate]) -> bool:
-    """Whether the co-located group needs a node for itself: one exclusive member is enough."""
-    group = (m.spec for m in mates if m.spec.role == spec.role and m.spec.job_name in spec.co_locate_with)
+def exclusive(spec: JobSpec, siblings: Sequence[Mate]) -> bool:
+    """Return True if the co-located group needs a dedicated node, which is the case if any member is exclusive."""
+    group = (
+        sibling.spec
+        for sibling in siblings
+        if sibling.spec.role == spec.role and sibling.spec.job_name in spec.co_locate_with
+    )
     return spec.exclusive or any(member.exclusive for member in group)
 
 
 def policy_of(
     pool: PoolSpec, scheduling: Scheduling = PLAIN, *, archived: bool = False, supply: Supply = NO_SUPPLY
 ) -> PoolPolicy:
-    """The placement policy of a pool. An archived pool, which is being deleted, takes no new jobs."""
+    """Return the pool's placement policy. An archived pool is being deleted and accepts no new jobs."""
     tiers = tuple(_tier(tier, scheduling, supply, pool.limits.spend_per_hour) for tier in pool.tiers)
     return scheduling.of(PoolPolicy(tiers=tiers, archived=archived, provisioning=bool(scheduling.clouds)), pool)
 
@@ -181,7 +190,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
 
 
 def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
-    """The planned shape, closed if no place of the tier can launch it now."""
+    """Return the planned shape, marked as closed if none of the tier's locations can launch it right now."""
     planned = planned_shape(shape, tier.machine)
     if shape.gpus and not is_declared(tier, shape.instance_type):
         planned = replace(planned, gpu_only=True)
@@ -199,22 +208,22 @@ def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
 
 
 def _affordable(shape: Shape, price: float, budget: float | None, spent: float) -> Shape:
-    """The shape, closed if it would cost more than the pool may spend. A price that is not known counts as 0."""
+    """Return the shape, marked as closed if it would exceed the pool's budget. An unknown price counts as 0."""
     if shape.closed or budget is None or spent + price <= budget + ROUNDING:
         return shape
     costs = f"{shape.instance_type} costs {price:g} per hour"
-    limit = f"the pool spends {round(spent, 4):g} of at most {budget:g}"
+    limit = f"the pool is already spending {round(spent, 4):g} of its {budget:g} limit"
     return replace(shape, closed=f"{costs}, and {limit}", budget=round(spent + price, 4))
 
 
 def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:
-    """The names of jobs of the same copy, whether they exist or not."""
+    """Return the placer's names for these jobs in the same replica, whether or not they exist."""
     return frozenset(f"{ref.project}/{JobKey(spec.bundle, spec.role, name).wire}" for name in names)
 
 
-def _forbid(spec: JobSpec, mates: Sequence[Mate], fleet: FleetView) -> Forbid:
-    """The nodes, zones and clouds of the primary copy that the job must avoid."""
-    primaries = [mate.owner for mate in mates if mate.spec.role == "primary"]
+def _forbid(spec: JobSpec, siblings: Sequence[Mate], fleet: FleetView) -> Forbid:
+    """Return the primary replica's nodes, zones and clouds that the job must avoid."""
+    primaries = [sibling.owner for sibling in siblings if sibling.spec.role == "primary"]
     names = {name for owner in primaries for name in fleet.nodes_of(owner)}
     nodes = [node for name in sorted(names) if (node := fleet.node(name)) is not None]
     flags = spec.forbid
@@ -228,7 +237,7 @@ def _forbid(spec: JobSpec, mates: Sequence[Mate], fleet: FleetView) -> Forbid:
 
 
 def _spare(spec: JobSpec, *, ever_ran: bool) -> SparePreference:
-    """The bundle's launch rule until the job has run, then the job's own failure policy."""
+    """Use the bundle's launch rule until the job has run, and the job's failure policy afterwards."""
     if not ever_ran:
         return "avoid" if spec.on_launch == "avoidSpare" else "any"
     return SPARES[spec.requirements.on_runtime_failure]

@@ -1,4 +1,4 @@
-"""The placement settings of this server: its plugins, and the defaults for every pool."""
+"""The server's placement settings: plugins, and defaults for all pools."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rmctl.resources.kinds.pool import CustomRanking, PoolSpec
 
 @dataclass(frozen=True)
 class Scheduling:
-    """`weights` are by the id of a criterion or of a plugin's scorer; `top_n` is for pools without their own."""
+    """`weights` is keyed by criterion or scorer id. `top_n` is the default for pools that do not set it."""
 
     plugins: tuple[Plugin, ...] = ()
     weights: Mapping[str, float] = field(default_factory=dict)
@@ -23,35 +23,35 @@ class Scheduling:
     placer: str = "inline"
     max_batch: int = 64
     clouds: frozenset[str] = frozenset()
-    """The kinds of tiers whose machines this server can start."""
+    """The tier kinds for which this server can launch instances."""
     agents: str = ""
-    """The address to which the agents of new machines connect."""
+    """The address that agents on new instances connect to."""
     keep_lost_seconds: float = 3600.0
-    """How long the machine of a lost node is kept: it may come back."""
+    """How long a lost node's instance is retained in case it comes back."""
     spare_seconds: float = 60.0
-    """How often a spare pool is reconciled if nothing wakes it."""
+    """The resync interval for spare pools."""
     regions: Mapping[str, str] = field(default_factory=dict)
-    """By kind of tier, the region of machines whose tier names none."""
+    """The default region for tiers that do not specify one, keyed by tier kind."""
     catalogs: frozenset[str] = frozenset()
-    """The kinds of tiers whose catalogs this server refreshes."""
+    """The tier kinds whose catalogs this server refreshes."""
 
     def of(self, policy: PoolPolicy, pool: PoolSpec) -> PoolPolicy:
-        """Add the ranking and the plugins of this server to the policy of a pool."""
+        """Add the ranking and the server's plugins to a pool's policy."""
         return replace(policy, ranking=self._ranking(pool), plugins=self.plugins)
 
     def to_document(self) -> Document:
-        """The settings that affect a decision, for its replay. Empty if none is set. Plugins are listed by id."""
-        plugins = {plugin.id: _plain(plugin) for plugin in self.plugins}
-        given = {"plugins": plugins, "weights": dict(self.weights), "topN": self.top_n}
-        return {name: value for name, value in given.items() if value}
+        """Return the settings that affect placement, for replays. Unset values are omitted; plugins are keyed by id."""
+        plugins = {plugin.id: _plugin_document(plugin) for plugin in self.plugins}
+        settings = {"plugins": plugins, "weights": dict(self.weights), "topN": self.top_n}
+        return {name: value for name, value in settings.items() if value}
 
     @property
     def criteria(self) -> tuple[str, ...]:
-        """The names that are valid in the levels of a ranking."""
+        """The criterion names that may appear in ranking levels."""
         return (*CRITERION_NAMES, *ALIASES, *(scorer.id for plugin in self.plugins for scorer in plugin.scorers))
 
     def strangers(self, pool: PoolSpec) -> tuple[str, ...]:
-        """Criteria in the pool's ranking that no plugin provides; they are ignored."""
+        """Return the criteria in the pool's ranking that no plugin provides. These are ignored."""
         levels = () if isinstance(pool.ranking, str) else pool.ranking.levels
         known = self.criteria
         return tuple(dict.fromkeys(name for level in levels for name in level if name not in known))
@@ -65,32 +65,32 @@ class Scheduling:
         return reweighted(ranking, self.weights) if self.weights else ranking
 
     def _levels(self, pool: PoolSpec, ranking: CustomRanking) -> Document | str:
-        """The levels without unknown criteria; the default ranking if none is left."""
-        strange = self.strangers(pool)
-        if not strange:
+        """Return the levels without unknown criteria, or the default ranking if no level remains."""
+        unknown = self.strangers(pool)
+        if not unknown:
             return ranking.model_dump(by_alias=True)
         levels = [
-            {name: weight for name, weight in level.items() if name not in strange}
+            {name: weight for name, weight in level.items() if name not in unknown}
             if isinstance(level, Mapping)
-            else [name for name in level if name not in strange]
+            else [name for name in level if name not in unknown]
             for level in ranking.levels
         ]
-        kept = [level for level in levels if level]
-        return {"levels": kept, "topN": ranking.top_n} if kept else "lexicographic"
+        remaining = [level for level in levels if level]
+        return {"levels": remaining, "topN": ranking.top_n} if remaining else "lexicographic"
 
 
-def changes(then: Document, now: Document) -> str:
-    """Describes how the settings changed since a decision was made; empty if they are equal."""
-    before, after = then.get("plugins", {}), now.get("plugins", {})
-    texts = [f"plugin {name} was removed" for name in before if name not in after]
-    texts += [f"plugin {name} was added" for name in after if name not in before]
-    texts += [f"plugin {name} has changed" for name in before if name in after and before[name] != after[name]]
-    texts += ["placement.weights has changed"] * (then.get("weights") != now.get("weights"))
-    texts += ["placement.topN has changed"] * (then.get("topN") != now.get("topN"))
-    return ", ".join(texts)
+def changes(recorded: Document, current: Document) -> str:
+    """Describe how the settings have changed since a decision was made. Returns an empty string if they have not."""
+    before, after = recorded.get("plugins", {}), current.get("plugins", {})
+    differences = [f"plugin {name} was removed" for name in before if name not in after]
+    differences += [f"plugin {name} was added" for name in after if name not in before]
+    differences += [f"plugin {name} has changed" for name in before if name in after and before[name] != after[name]]
+    differences += ["placement.weights has changed"] * (recorded.get("weights") != current.get("weights"))
+    differences += ["placement.topN has changed"] * (recorded.get("topN") != current.get("topN"))
+    return ", ".join(differences)
 
 
-def _plain(plugin: Plugin) -> Document:
+def _plugin_document(plugin: Plugin) -> Document:
     return {
         "filters": list(plugin.filters),
         "scorers": {scorer.id: scorer.weight for scorer in plugin.scorers},

@@ -1,1 +1,1 @@
-"""What the fleet's kinds share on top of the generic runtime: the fleet view, its reader and its changes."""
+"""Fleet-specific extensions to the generic runtime: the fleet view, its reader and the change types."""

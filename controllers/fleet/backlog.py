@@ -19,30 +19,31 @@ from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 
 MAX_REFRESHED = 64
-"""A backlog up to this size is replanned in full after its offers, so that every status message is current."""
+"""A backlog up to this size is fully replanned after a round of offers, to keep every status message current."""
 Pending = Job | Reservation
 
 
 class Entry(NamedTuple):
-    """Sorts by `rank`, then by arrival."""
+    """A backlog entry. Entries sort by `rank`, then by arrival."""
 
     rank: tuple[bool, int, float]
     arrival: int
     resource: Pending
     shape: Hashable
     request: Request | None
-    """Set if the job failed to find a node and needs unclaimed capacity. It omits the demands of siblings."""
+    """Set if the job is unschedulable and needs unclaimed capacity. Excludes the demands of its siblings."""
 
 
 class Backlog:
-    """Blocks each pending job under its shape, and offers capacity to the head of one shape at a time.
+    """Groups pending jobs by shape, and offers capacity to the head of one shape at a time.
 
-    A gain of capacity unblocks all shapes. An offer is a reconcile: if it leaves the job in its shape, the other jobs
-    of that shape cannot fit either, and the shape is blocked again. Everything here is derived from stored resources.
+    New capacity unblocks all shapes. An offer is a reconcile: if the job is still pending with the same shape
+    afterwards, no other job of that shape can fit either, so the shape is blocked again. All state is derived from
+    stored resources.
     """
 
     def __init__(self, view: FleetView, *, by_name: bool) -> None:
-        """`by_name`: a plugin may refuse a job by its name, so no two jobs are known to be interchangeable."""
+        """Set `by_name` if a plugin may reject jobs by name, in which case no two jobs are interchangeable."""
         self.job_count = 0
         self._view = view
         self._by_name = by_name
@@ -58,19 +59,19 @@ class Backlog:
         self._ready_since = math.inf
         self._offered: set[str] = set()
         self._freed_nodes: set[str] | None = set()
-        """None unless releases were the only gains."""
+        """None if capacity was added by anything other than a release."""
         self._freed_bundles: set[tuple[str | None, str]] = set()
 
     @property
     def is_ready(self) -> bool:
-        """Whether `offer` has work to do that no queued key will lead to."""
+        """True if `offer` has work to do that no queued key will trigger."""
         return self._offering and self._offer is None
 
     def __iter__(self) -> Iterator[Pending]:
         return (entry.resource for entry in sorted(self._entries.values()))
 
     def put(self, resource: Pending) -> None:
-        """Add or update a pending resource. Its shape stays blocked or unblocked."""
+        """Add or update a pending resource, without changing whether its shape is blocked."""
         before = self._entries.get(resource.uid)
         shape: Hashable = resource.uid
         request = None
@@ -99,7 +100,7 @@ class Backlog:
             self._unblocked.pop(entry.shape, None)
 
     def unblock(self, released: Allocation | None = None) -> None:
-        """The pool has gained capacity: by the release of this allocation, or else in any other way."""
+        """Unblock all shapes because the pool has new capacity. Pass `released` if it came from a release."""
         if not self._entries:
             return
         self._offering, self._offer, self._unblocked = True, None, dict(self._shapes)
@@ -111,9 +112,9 @@ class Backlog:
             self._freed_bundles.add((released.owner.project, released.owner.name.partition(".")[0]))
 
     def is_outranked(self, uid: str) -> bool:
-        """Whether a pending job must leave a node that it has found to a job ahead of it, which may fit there too.
+        """Return True if the job must yield the node it found to a higher-ranked job that may also fit there.
 
-        If it fits although its shape is blocked, capacity has appeared unannounced, and any job ahead of it may fit.
+        If the job fits while its shape is blocked, capacity appeared without a notification, so any job ahead may fit.
         """
         entry = self._entries.get(uid)
         if entry is None:
@@ -122,14 +123,14 @@ class Backlog:
         return head is not None and head.rank < entry.rank
 
     def defer(self, uid: str) -> None:
-        """An outranked job gets an offer of its own: it is known to fit, whatever the head of its shape finds."""
+        """Give an outranked job its own offer, since it is known to fit even if the head of its shape does not."""
         entry = self._entries.get(uid)
         if entry is None:
             return
         if self._is_blocked(entry):
             self.unblock()
         if self._offer is not None and self._offer.resource.uid == uid:
-            self._offer = None  # it has not missed
+            self._offer = None  # do not count this offer as a miss
         self._offering = True
         self._insert(entry._replace(shape=uid, request=None), unblocked=True)
 
@@ -159,7 +160,7 @@ class Backlog:
         self._reset()
 
     def _find_head(self) -> Entry | None:
-        """The first job of an unblocked shape. Shapes that the freed nodes cannot take are blocked without an offer."""
+        """Return the first job of any unblocked shape. Shapes that cannot fit on the freed nodes are blocked again."""
         for entries in sorted(self._unblocked.values()):
             if self._may_fit(entries[0]):
                 return entries[0]
@@ -177,12 +178,12 @@ class Backlog:
 
 
 def _rank(resource: Pending) -> tuple[bool, int, float]:
-    """Priority, then age. Preempting reservations go first, or their victims would get capacity only to lose it."""
+    """Rank by priority, then age. Preempting reservations go first, or their victims would win capacity and lose it."""
     since = resource.status.waiting_since or resource.created_at
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, 0, since
     if resource.spec.role == "backup" and _reason(resource) == "Starting":
-        since = resource.status.planned_at or since  # it has just let its primary go first
+        since = resource.status.planned_at or since  # it just yielded to its primary
     return True, -resource.spec.priority, since
 
 
@@ -192,15 +193,15 @@ def _reason(job: Job) -> str:
 
 
 def shape_of(job: Job, view: FleetView, *, by_name: bool) -> tuple[Hashable, Request | None]:
-    """The shape and the request of an `Entry`. Jobs of one shape fit in the same places.
+    """Return the shape and request for the job's `Entry`. Jobs with the same shape fit on the same nodes.
 
-    Rules about siblings count as written, not as the nodes that they stand for now, so a shape never goes stale.
-    Jobs that are not waiting for capacity have triggers of their own, and are grouped by what they are waiting for.
+    Sibling rules are compared as written, not resolved to nodes, so a shape never goes stale. Jobs that are waiting
+    for something other than capacity have their own triggers, and are grouped by what they are waiting for.
     """
     status = job.status
     state = (_reason(job), status.data_node)
-    refusal = conditions.find(status.conditions, "Unschedulable")
-    if refusal is None or refusal.reason == "NoPool" or status.observed_generation != job.generation:
+    unschedulable = conditions.find(status.conditions, "Unschedulable")
+    if unschedulable is None or unschedulable.reason == "NoPool" or status.observed_generation != job.generation:
         return state, None
     request = request_for(job.ref, job.spec, (), view)
     own = {request.owner}

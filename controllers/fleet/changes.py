@@ -25,7 +25,7 @@ from rmctl.store.notifications import JobOutranked
 
 @dataclass(frozen=True)
 class Reserve:
-    """Claim capacity on a node, if the ledger has it and the node has these labels; the value "*" matches any."""
+    """Claim capacity on a node, provided it is free and the node has these labels. The value "*" matches anything."""
 
     allocation: Allocation
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -37,7 +37,7 @@ class Reserve:
             spares.consume(tx, self.allocation.node)
 
     def _check_reservation(self, tx: Tx, owner: Resource[Any, Any]) -> None:
-        """Raises InsufficientCapacity if the allocation is for another reservation that has changed since."""
+        """Raise InsufficientCapacity if the allocation belongs to another reservation that changed after planning."""
         allocation = self.allocation
         if allocation.owner.kind != "reservation" or allocation.uid == owner.uid:
             return
@@ -49,7 +49,7 @@ class Reserve:
 
 @dataclass(frozen=True)
 class Release:
-    """Release a claim; repeating it changes nothing."""
+    """Release an allocation. Idempotent."""
 
     allocation_id: str
 
@@ -64,23 +64,23 @@ class Release:
 
 @dataclass(frozen=True)
 class Preempt:
-    """End the bookings of a reservation that has agreed to make room for the deciding one, and the time of its jobs.
+    """End the bookings and jobs of a reservation that has agreed to yield to the one being reconciled.
 
-    `at` is in unix seconds; None means now. Jobs are told, and hold their capacity until they have stopped.
+    `at` is a Unix time; None means now. The jobs are notified, and hold their capacity until they have stopped.
     """
 
     reservation: Ref
     at: float | None = None
 
     def apply(self, tx: Tx, owner: Resource[Any, Any]) -> None:
-        """Raises InsufficientCapacity if the other reservation has not agreed, or no longer does."""
+        """Raises InsufficientCapacity if the other reservation has not agreed to yield, or has withdrawn."""
         other = resources.find(tx, self.reservation)
         booked = () if other is None else ledger.list_allocations(tx, uid=other.uid)
         if not isinstance(other, Reservation) or not booked:
             return
         if not other.yields_to(owner.ref):
-            raise InsufficientCapacity(booked[0].node, f"{other.ref} keeps its place")
-        now = floor(tx.now * 1000) / 1000  # in whole milliseconds like a reconcile's clock, and never after it
+            raise InsufficientCapacity(booked[0].node, f"{other.ref} has not agreed to be preempted")
+        now = floor(tx.now * 1000) / 1000  # rounded down, so it is never ahead of a reconcile's millisecond clock
         for job in preemption.vacate(tx, other.uid, now if self.at is None else self.at):
             queue.enqueue(tx, job.owner)
         queue.enqueue(tx, other.ref)
@@ -88,9 +88,9 @@ class Preempt:
 
 @dataclass(frozen=True)
 class Absorb:
-    """Count jobs whose time is over as jobs of the deciding reservation until they have stopped.
+    """Charge expired jobs to the reservation being reconciled until they have stopped.
 
-    The reservation can then claim the capacity that they still use.
+    This lets the reservation claim the capacity that they are still using.
     """
 
     allocations: tuple[str, ...]
@@ -104,7 +104,7 @@ Claiming = Reserve | Release | Preempt | Absorb
 
 @dataclass(frozen=True)
 class Vacant:
-    """Refuse the decision if a claim stands on the node: its machine is about to be terminated."""
+    """Reject the decision if the node has any allocations, because its instance is about to be terminated."""
 
     node: str
 
@@ -114,7 +114,7 @@ class Vacant:
 
 @dataclass(frozen=True)
 class Unconsumed:
-    """Refuse the decision if the spare has taken a job: it is an ordinary node from then on."""
+    """Reject the decision if the spare has received a job, which turns it into a regular node."""
 
     node: str
 
@@ -124,10 +124,10 @@ class Unconsumed:
 
 @dataclass(frozen=True)
 class TakeSlot:
-    """Let a job begin its move, or only wait for its turn if `most` is None.
+    """Acquire a move slot for a job, or only queue for one if no limit is given.
 
-    `most` is how many jobs of the pool may move at once. The decision is refused if there are as many already, or if
-    the other copy of the bundle moves.
+    The limit is the maximum number of concurrent moves in the pool. The decision is rejected if the limit has been
+    reached, or if the bundle's other replica is moving.
     """
 
     slot: MoveSlot
@@ -142,7 +142,7 @@ class TakeSlot:
 
 @dataclass(frozen=True)
 class FreeSlot:
-    """End the move of a job, and wake the jobs that wait for their turn; repeating it changes nothing."""
+    """Release a job's move slot and enqueue the jobs that are waiting for one. Idempotent."""
 
     uid: str
 
@@ -152,9 +152,9 @@ class FreeSlot:
 
 @dataclass(frozen=True)
 class Room:
-    """The capacity of a node: by resource (vcpu in thousandths, cores, memory in MiB) the total and the claimable part.
+    """Set a node's total and allocatable capacity per resource: vcpu in thousandths, cores, and memory in MiB.
 
-    `devices` are in the order in which the node lists them. Existing claims stay.
+    `devices` are in the order reported by the node. Existing allocations are unaffected.
     """
 
     node: str
@@ -169,7 +169,7 @@ class Room:
 
 @dataclass(frozen=True)
 class Block:
-    """Add a reason why a node takes no new jobs."""
+    """Add a reason why a node is unschedulable."""
 
     node: str
     reason: str
@@ -191,7 +191,7 @@ class Unblock:
 
 @dataclass(frozen=True)
 class TagSpare:
-    """Change fields of a node's `spare`, or make the node an ordinary one if `fields` is None."""
+    """Update fields in a node's `spare`, or turn it into a regular node if `fields` is None."""
 
     node: str
     fields: Document | None
@@ -202,7 +202,7 @@ class TagSpare:
 
 @dataclass(frozen=True)
 class RequestDrain:
-    """Drain a node by this spec. A drain that runs there already is only ever made stricter."""
+    """Drain a node using this spec. If a drain is already running, it can only become stricter."""
 
     node: str
     spec: Document
@@ -222,7 +222,7 @@ class CancelDrain:
 
 @dataclass(frozen=True)
 class AddNode:
-    """Create a node whose instance is yet to be launched. Claims of the same decision may use its capacity."""
+    """Create a node whose instance has not been launched yet. Allocations in the same decision may use it."""
 
     machine: NewMachine
 
@@ -232,7 +232,7 @@ class AddNode:
 
 @dataclass(frozen=True)
 class Avoid:
-    """Stop launching an instance type in a place for a while."""
+    """Temporarily stop launching an instance type in a location."""
 
     place: SoldOut
 

@@ -14,7 +14,7 @@ from rmctl.store.environment import Environment
 
 TOTALS_DEBOUNCE_SECONDS = 0.5
 BUSY_EXTRA_SECONDS = 4.5
-"""Added during a large apply: the more nodes and claims there are, the more a refresh costs."""
+"""Extra delay during a large apply, because a refresh gets more expensive as nodes and allocations are added."""
 
 
 class FleetDomain:
@@ -34,7 +34,7 @@ class FleetDomain:
 
 
 class FleetTrigger:
-    """Drives the offers of each pool's backlog, and the refresh of totals."""
+    """Drives backlog offers for each pool, and the periodic refresh of totals."""
 
     def __init__(self, fleet: Fleet, environment: Environment) -> None:
         self._fleet = fleet
@@ -42,7 +42,7 @@ class FleetTrigger:
 
     @property
     def due_at(self) -> float:
-        backlogs = list(self._fleet.backlogs.values())  # a copy, since the dispatcher asks without the writer's lock
+        backlogs = list(self._fleet.backlogs.values())  # copied, since the dispatcher does not hold the write lock
         return -math.inf if any(backlog.is_ready for backlog in backlogs) else self._totals.due_at
 
     def start_timer(self) -> bool:
@@ -58,7 +58,7 @@ class FleetTrigger:
 
 
 class TotalsRefresh:
-    """Enqueues the pools and nodes whose totals have changed after a delay, to save a reconcile per claim."""
+    """Enqueues pools and nodes whose totals have changed, debounced to avoid one reconcile per allocation."""
 
     def __init__(self, fleet: Fleet, environment: Environment) -> None:
         self._fleet = fleet

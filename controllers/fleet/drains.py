@@ -1,4 +1,4 @@
-"""Starts drains and tightens them, at most one for each node, and opens nodes again."""
+"""Starts, tightens and cancels drains, of which each node has at most one."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ from rmctl.store.db.transaction import Tx
 
 
 class Requested(NamedTuple):
-    """`tightened`: the drain that ran already is forced now, or ends earlier. `unchanged`: it was as strict before."""
+    """`tightened`: a running drain became forced or now ends earlier. `unchanged`: it was already as strict."""
 
     drain: Drain
     outcome: Literal["created", "tightened", "unchanged"]
 
 
 def request(tx: Tx, node: str, document: Document) -> Requested:
-    """Drain a node; `document` is the spec of the drain, in which the node need not be named.
+    """Drain a node. `document` is the drain's spec, and may omit the node name.
 
-    A drain that runs already is kept with its start. It ends at the earlier of both ends, and stays forced once it was.
-    A drain that has ended is replaced.
+    A running drain keeps its start time, takes the earlier of the two deadlines, and stays forced once forced.
+    A finished drain is replaced.
     """
     ref = Ref("drain", node)
-    found = resources.find(tx, ref)
-    if isinstance(found, Drain) and found.runs:
-        stored = _tighten(tx, found, document)
-        return Requested(stored, "unchanged" if stored is found else "tightened")
-    if found is not None:
-        resources.drop_finalizers(tx, found)
-    made = resources.create(tx, ref, {**document, "node": node})
-    assert isinstance(made, Drain)
-    return Requested(made, "created")
+    existing = resources.find(tx, ref)
+    if isinstance(existing, Drain) and existing.runs:
+        stored = _tighten(tx, existing, document)
+        return Requested(stored, "unchanged" if stored is existing else "tightened")
+    if existing is not None:
+        resources.drop_finalizers(tx, existing)
+    created = resources.create(tx, ref, {**document, "node": node})
+    assert isinstance(created, Drain)
+    return Requested(created, "created")
 
 
 def _tighten(tx: Tx, drain: Drain, document: Document) -> Drain:
     timeout = int(document.get("timeoutMs", DRAIN_TIMEOUT_MS))
     started = drain.created_at if drain.status.started is None else drain.status.started
-    known = drain.status.ends_at
-    present_end = started + drain.spec.timeout_ms / 1000 if known is None else known
+    ends_at = drain.status.ends_at
+    current_end = started + drain.spec.timeout_ms / 1000 if ends_at is None else ends_at
     changes: Document = {}
-    if tx.now + timeout / 1000 < present_end:
+    if tx.now + timeout / 1000 < current_end:
         changes["timeoutMs"] = max(int((tx.now - started) * 1000) + timeout, 0)
     if document.get("force") and not drain.spec.force:
         changes |= {"force": True, "reason": document.get("reason", "")}
@@ -55,20 +55,20 @@ def _tighten(tx: Tx, drain: Drain, document: Document) -> Drain:
 
 
 def cancel(tx: Tx, node: str, reason: str) -> Drain | None:
-    """End the drain of a node without terminating the machine. Returns None if there is none, or if it is done."""
-    found = resources.find(tx, Ref("drain", node))
-    if not isinstance(found, Drain) or found.spec.cancel or found.deleting or found.status.phase == "done":
+    """Cancel a node's drain without terminating the machine. Returns None if there is no drain to cancel."""
+    drain = resources.find(tx, Ref("drain", node))
+    if not isinstance(drain, Drain) or drain.spec.cancel or drain.deleting or drain.status.phase == "done":
         return None
-    stored = resources.replace(tx, found, document={**found.document, "cancel": {"reason": reason}})
+    stored = resources.replace(tx, drain, document={**drain.document, "cancel": {"reason": reason}})
     assert isinstance(stored, Drain)
     return stored
 
 
 def reopen(tx: Tx, node: str, reason: str) -> None:
-    """Cancel the drain and the interruption of a node, and remove the reason for which it takes no jobs.
+    """Cancel a node's drain and interruption, and remove the scheduling block that they added.
 
-    The caller must write the row of the node in the same transaction: a pass that is about to terminate its machine
-    then runs into a conflict.
+    The caller must write the node's row in the same transaction, so that a reconcile that is about to terminate the
+    instance fails with a conflict.
     """
     cancel(tx, node, reason)
     notice = resources.find(tx, Ref("interruption", node))
@@ -83,6 +83,6 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
 
 
 def sync_block(tx: Tx, drain: Drain) -> None:
-    """The node stops taking jobs in the transaction that creates its drain, not at the first reconcile."""
+    """Block the node in the transaction that creates its drain, without waiting for the first reconcile."""
     change = ledger.block if drain.spec.cancel is None else ledger.unblock
     change(tx, drain.spec.node, DRAINING, str(drain.ref))

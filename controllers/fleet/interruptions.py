@@ -1,4 +1,4 @@
-"""Stores notices of interruptions, at most one for each node."""
+"""Stores interruption notices, at most one per node."""
 
 from __future__ import annotations
 
@@ -15,51 +15,51 @@ from rmctl.store.db.transaction import Tx
 
 
 class Recorded(NamedTuple):
-    """`unchanged`: the same notice, or a weaker one than the node has already."""
+    """The outcome is `unchanged` if the notice repeats the node's current notice or is weaker than it."""
 
     interruption: Interruption
     outcome: Literal["created", "changed", "unchanged"]
 
 
 def record(tx: Tx, node: str, document: Document) -> Recorded:
-    """Store a notice for a node and close the node; `document` is its spec, in which the node need not be named.
+    """Store an interruption notice and cordon the node. `document` is the spec, and may omit the node name.
 
-    A new notice changes an interruption that is in force, and replaces one that is over. An agent may repeat a notice
-    at any time, also after its interruption is over.
+    A new notice updates an active interruption and replaces a finished one. An agent may resend a notice at any time,
+    even after the interruption has finished.
     """
     ref = Ref("interruption", node)
     notice = InterruptionSpec.model_validate({**document, "node": node})
-    found = resources.find(tx, ref)
-    if isinstance(found, Interruption):
-        is_same = _is_same(found.spec, notice)
+    existing = resources.find(tx, ref)
+    if isinstance(existing, Interruption):
+        is_same = _is_same(existing.spec, notice)
         if is_same and notice.source == "agent":
-            return Recorded(found, "unchanged")
-        if found.in_force and (is_same or _is_weaker(notice, found.spec)):
-            events.add(tx, found.ref, found.uid, notice.event())  # no reconcile will see this notice
-            return Recorded(found, "unchanged")
-        if found.in_force:
-            stored = resources.replace(tx, found, document={**found.document, **document})
+            return Recorded(existing, "unchanged")
+        if existing.in_force and (is_same or _is_weaker(notice, existing.spec)):
+            events.add(tx, existing.ref, existing.uid, notice.event())  # no reconcile will see this notice
+            return Recorded(existing, "unchanged")
+        if existing.in_force:
+            stored = resources.replace(tx, existing, document={**existing.document, **document})
             assert isinstance(stored, Interruption)
             return Recorded(stored, "changed")
-        resources.drop_finalizers(tx, found)
-    made = resources.create(tx, ref, {**document, "node": node})
-    assert isinstance(made, Interruption)
-    return Recorded(made, "created")
+        resources.drop_finalizers(tx, existing)
+    created = resources.create(tx, ref, {**document, "node": node})
+    assert isinstance(created, Interruption)
+    return Recorded(created, "created")
 
 
-def _is_same(known: InterruptionSpec, notice: InterruptionSpec) -> bool:
-    """A notice is identified by its deadline, and without one by its time."""
-    if known.kind != notice.kind or known.deadline != notice.deadline:
+def _is_same(existing: InterruptionSpec, notice: InterruptionSpec) -> bool:
+    """Compare notices by deadline, or by the time they were noticed if they have no deadline."""
+    if existing.kind != notice.kind or existing.deadline != notice.deadline:
         return False
-    return notice.deadline is not None or (notice.noticed_at is not None and notice.noticed_at == known.noticed_at)
+    return notice.deadline is not None or (notice.noticed_at is not None and notice.noticed_at == existing.noticed_at)
 
 
-def _is_weaker(notice: InterruptionSpec, known: InterruptionSpec) -> bool:
-    return notice.kind == "rebalance" and known.kind == "spot-interruption"
+def _is_weaker(notice: InterruptionSpec, existing: InterruptionSpec) -> bool:
+    return notice.kind == "rebalance" and existing.kind == "spot-interruption"
 
 
 def sync_block(tx: Tx, interruption: Interruption) -> None:
-    """The node stops taking jobs in the transaction that stores the notice, not at the first reconcile."""
+    """Block the node in the transaction that stores the notice, without waiting for the first reconcile."""
     change = ledger.block if interruption.in_force else ledger.unblock
     change(tx, interruption.name, DRAINING, str(interruption.ref))
 

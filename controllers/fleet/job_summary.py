@@ -16,7 +16,7 @@ from rmctl.resources.values import changed
 
 class JobSummary(NamedTuple):
     plans: bool
-    """Only whether the job has been planned: the count rises with every attempt to place a pending job."""
+    """Whether the job has been planned. The actual count is hidden, since it grows with every placement attempt."""
     phase: str
     observed_generation: int
     history_generation: int
@@ -47,7 +47,7 @@ _copied_fields = attrgetter(*JobSummary._fields[1:])
 
 
 def summarized(job: Job) -> Job:
-    """The job with its summary in place of its status."""
+    """Return the job with its status replaced by the summary."""
     return changed(job, status=_summary(job.status))
 
 

@@ -1,4 +1,4 @@
-"""The nodes of each pool, and those that count towards a mass failure."""
+"""An index of nodes by pool, which also tracks the nodes that count towards a mass failure."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from rmctl.resources.kinds.node import Node
 
 
 class PoolNodes:
-    """Spares the pass of each silent node a walk through its pool, which would take seconds in a large outage."""
+    """Avoids scanning the pool for each unresponsive node, which would take seconds during a large outage."""
 
     def __init__(self, nodes: Iterable[Node] = ()) -> None:
         self.by_name: dict[str, Node] = {}
         self._pools: defaultdict[str, dict[str, Node]] = defaultdict(dict)
         self._silent: defaultdict[str, dict[str, float]] = defaultdict(dict)
-        """By pool and node, until when the node counts as silent, in unix seconds."""
+        """The Unix time until which each node counts as unresponsive, keyed by pool and node."""
         for node in nodes:
             self.put(node)
 
@@ -34,12 +34,12 @@ class PoolNodes:
             self._silent[node.spec.pool].pop(name, None)
 
     def list_all(self, pool: str | None) -> tuple[Node, ...]:
-        """The nodes of a pool, or all, by name."""
-        found = self.by_name if pool is None else self._pools[pool]
-        return tuple(found[name] for name in sorted(found))
+        """Return the pool's nodes, or all nodes if `pool` is None, sorted by name."""
+        nodes = self.by_name if pool is None else self._pools[pool]
+        return tuple(nodes[name] for name in sorted(nodes))
 
     def silence_around(self, node: Node, now: float) -> Silence:
-        """The other nodes of its pool that count as silent, among all nodes of the pool."""
-        own, pool = node.name, node.spec.pool
-        names = [name for name, until in self._silent[pool].items() if now < until and name != own]
+        """Return the pool's size and its other unresponsive nodes."""
+        node_name, pool = node.name, node.spec.pool
+        names = [name for name, until in self._silent[pool].items() if now < until and name != node_name]
         return Silence(len(self._pools[pool]), tuple(names))

@@ -1,4 +1,4 @@
-"""What the fleet's controllers may read in addition to resources."""
+"""Read access to fleet state, such as allocations and the backlog, for the fleet's controllers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from rmctl.store.specs import generations
 
 
 class FleetReader(Reader):
-    """The fleet view is at least as new as the transaction."""
+    """A reader that also exposes the fleet view, which is at least as recent as the transaction."""
 
     def __init__(self, tx: Tx, fleet: Fleet, server_started_at: float) -> None:
         super().__init__(tx, server_started_at)
@@ -45,12 +45,12 @@ class FleetReader(Reader):
         return self.by_label(Job, BUNDLE_LABEL, bundle, project)
 
     def migrations(self, job: Job) -> Sequence[Migration]:
-        """Oldest first."""
+        """Return the job's migrations, oldest first."""
         migrations = self.by_label(Migration, JOB_UID_LABEL, job.uid, job.project)
         return sorted(migrations, key=lambda migration: (migration.created_at, migration.name))
 
     def pinned_images(self, uid: str, preferred: int | None) -> Sequence[ImagePin]:
-        """The image digests in an owner's history: first those of the `preferred` generation, then the newest."""
+        """Return the image digests in an owner's history: the `preferred` generation first, then newest first."""
         return generations.pinned_images(self._tx, uid, preferred)
 
     def allocations(
@@ -59,102 +59,108 @@ class FleetReader(Reader):
         return ledger.list_allocations(self._tx, uid=uid, node=node, pool=pool)
 
     def claimed_milli(self, pool: str) -> int:
-        """The thousandths of a vCPU that are claimed on the nodes of the pool."""
+        """Return the total CPU claimed on the pool's nodes, in thousandths of a vCPU."""
         return ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1]
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)
 
     def jobs_with_volumes_on(self, node: str) -> Sequence[Job]:
-        """Includes stopped jobs. This scans all jobs."""
+        """Return the jobs that have volumes on the node, including stopped jobs. This scans all jobs."""
         return volumes.list_jobs_on(self._tx, node)
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)
 
     def devices(self, node: str) -> Sequence[Device]:
-        """The devices as placement has them, in the order in which the node lists them."""
+        """Return the node's devices as seen by the placer, in the order reported by the node."""
         return device_bookings.devices_of(self._tx, node)
 
     def refusals(self, node: str, since: float) -> Sequence[EffectRecord]:
-        """Starts that the node refused since then (unix seconds), oldest first, without those with an invalid spec."""
+        """Return the starts that the node rejected after a Unix time, oldest first, excluding invalid specs."""
         return effects.refused_starts(self._tx, node, since)
 
     def ended_at_once(self, node: str, since: float, within: float) -> Sequence[Instance]:
-        """Instances that ended by themselves since then, within so many seconds of their start, and never ready."""
+        """Return instances that exited on their own after `since`, within `within` seconds of starting, never ready."""
         return nodes.ended_at_once(self._tx, node, since, within)
 
     def blocks(self, node: str) -> Sequence[NoSchedule]:
-        """The reasons why a node takes no new jobs."""
+        """Return the reasons why the node is unschedulable."""
         rows = ledger.block_rows(self._tx, node)
         return tuple(NoSchedule(reason=row.reason, by=row.cause, since=row.since) for row in rows)
 
     def nodes(self, pool: str | None) -> Sequence[Node]:
-        """The nodes of a pool, or of all pools."""
+        """Return the pool's nodes, or all nodes if `pool` is None."""
         return self._nodes().list_all(pool)
 
     def _nodes(self) -> PoolNodes:
-        if self._tx.writable:  # the fleet view shows the same transaction
+        if self._tx.writable:  # the fleet view is consistent with a write transaction
             return self._fleet.nodes
         return PoolNodes(self.list_all(Node))
 
     def silence_around(self, node: Node) -> Silence:
-        """The other nodes of its pool that count towards a mass failure."""
+        """Return the other nodes in the pool that count towards a mass failure."""
         return self._nodes().silence_around(node, self.now)
 
     def waiting_jobs(self, pool: str) -> int:
-        """Jobs of the pool that wait for a place."""
+        """Return the number of pending jobs in the pool."""
         return self._fleet.backlog(pool).job_count
 
     def is_outranked(self, job: Job) -> bool:
-        """Whether a pending job ahead of this one may fit. Previews ignore the backlog."""
+        """Return True if a pending job ahead of this job may fit. Previews ignore the backlog."""
         return self._tx.writable and self._fleet.backlog(job.spec.pool).is_outranked(job.uid)
 
     def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
-        """Open nodes whose agents have not connected since the server started, and whether those are all open nodes."""
+        """Return the schedulable nodes that have not connected since the server started, and True if none has."""
         return self._fleet.unheard_nodes(pool)
 
     def line(self, pool: str, own: Ref) -> Sequence[Reservation]:
-        """The waiting reservations of the pool, oldest first, without those that are paused, except `own`."""
-        return tuple(one for one in self._fleet.line(pool) if PAUSED not in one.annotations or one.ref == own)
+        """Return the pool's pending reservations, oldest first. Paused reservations other than `own` are excluded."""
+        return tuple(
+            reservation
+            for reservation in self._fleet.line(pool)
+            if PAUSED not in reservation.annotations or reservation.ref == own
+        )
 
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
-        """The jobs of the same pool, and of the same bundle, that move or wait for their turn."""
+        """Return the slots of jobs in the same pool or bundle that are moving or waiting to move."""
         return move_slots.around(self._tx, job.spec.pool, job.project, job.spec.bundle)
 
     def preempting(self, pool: str) -> Sequence[Reservation]:
-        """The reservations of the pool that ask others to make room for them, the oldest first."""
+        """Return the pool's reservations that are preempting others, oldest first."""
         return self._fleet.preempting(pool)
 
     def catalogs(self, pool: str) -> Mapping[str, TierCatalog]:
-        """What the providers last reported about the pool's elastic tiers, by tier name."""
+        """Return the latest provider catalogs for the pool's elastic tiers, keyed by tier name."""
         return current_catalogs(self._tx, pool, self.scheduling())
 
     def sold_out(self, pool: str) -> Sequence[SoldOut]:
-        """Places that have no machine of some type at the moment."""
+        """Return the locations that currently have insufficient capacity for an instance type."""
         return machines.sold_out_places(self._tx, pool)
 
     def images_of(self, templates: Collection[str]) -> frozenset[str]:
-        """The images of the templates with these names, in all projects."""
+        """Return the images used by the named templates, across all projects."""
         stored = self.list_all(Template) if templates else ()
-        return frozenset(image for one in stored if one.name in templates for image in one.spec.all_images)
+        return frozenset(
+            image for template in stored if template.name in templates for image in template.spec.all_images
+        )
 
     def spent(self, pool: str) -> float:
-        """The price per hour of the machines that were ordered for the pool."""
+        """Return the total hourly price of the instances launched for the pool."""
         return machines.spent(self._tx, pool)
 
     def costs(self, pool: str) -> Mapping[str, TierCost]:
-        """The same by tier."""
+        """Return the hourly cost of the pool's instances per tier."""
         return machines.costs(self._tx, pool)
 
     def problems(self, project: str | None) -> Sequence[Problem]:
-        """The problems of a project, or of all resources, the oldest first."""
+        """Return the problems in a project, or in all projects, oldest first."""
         return self._fleet.status_index.read(self._tx).alertable(project)
 
     def scheduling(self) -> Scheduling:
-        """The placement settings of the server."""
+        """Return the server's placement settings."""
         return self._fleet.scheduling
 
     def fleet(self) -> FleetView:
-        """The shared view, which `Facts.seen` identifies for a replay."""
+        """Return the shared fleet view. `Facts.seen` identifies its version for replays."""
         return self._fleet.view

@@ -1,4 +1,4 @@
-"""What a restored server will do when it is resumed: the jobs that it starts again, and those that it removes."""
+"""Predicts which jobs a restored server will restart or remove when it is resumed."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
 
 LEFTOVERS = "restoreLeftovers/"
-"""With a node's name: the jobs that have data there and that the restored database lacks."""
+"""Key prefix, followed by a node name. Lists jobs that have data on the node but are not in the restored database."""
 WAITING_PHASES = ("pending", "backoff", "starting")
 
 
 def audit(tx: Tx) -> tuple[Finding, ...]:
-    """Findings of the kinds `start` and `remove`. There are none except between a restore and its resume."""
+    """Return the `start` and `remove` findings. The result is empty except between a restore and its resume."""
     since = pauses.find_restore_time(tx)
     if since is None:
         return ()
     epoch = epochs.get(tx).number
-    unheard = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
-    return (*_starts(tx, since, unheard), *_removals(tx, unheard))
+    unconnected = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
+    return (*_starts(tx, since, unconnected), *_removals(tx, unconnected))
 
 
 def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
-    """Store project and name of the unknown jobs in a node's Hello, so that every server can list them."""
+    """Store the project and name of each unknown job in a node's Hello, so that any server can list them."""
     if jobs and pauses.find_restore_time(tx) is not None:
         meta.put(tx, LEFTOVERS + node, sorted(map(list, set(jobs))))
     else:
         meta.remove(tx, LEFTOVERS + node)
 
 
-def _starts(tx: Tx, since: float, unheard: Collection[str]) -> Iterator[Finding]:
+def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Finding]:
     instances = nodes.list_instances(tx)
     running = {instance.uid: instance.node for instance in instances if instance.alive}
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
     targets = effects.list_open_targets(tx, "StartJob")
     for job in resources.list_all(tx, "job"):
         waiting = job.uid in targets or (job.spec.active and job.status.phase in WAITING_PHASES)
-        # The start of a completed job may still be open.
+        # A completed job may still have an open start effect.
         completed = job.status.phase == "completed" or job.status.instance_id in succeeded
         node = running.get(job.uid)
-        if node is not None and node in unheard and job.spec.active:
+        if node is not None and node in unconnected and job.spec.active:
             message = f"{_name(job.ref)} may start again if it has been stopped or deleted since the backup"
             yield Finding("start", node, f"{message}; its node has not connected yet")
         elif waiting and not completed and node is None and job.created_at <= since:
@@ -52,10 +52,10 @@ def _starts(tx: Tx, since: float, unheard: Collection[str]) -> Iterator[Finding]
             yield Finding("start", targets.get(job.uid) or job.status.node or "", message)
 
 
-def _removals(tx: Tx, unheard: Collection[str]) -> Iterator[Finding]:
+def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[Finding]:
     leftovers = meta.list_by_prefix(tx, LEFTOVERS)
     for node in resources.list_all(tx, "node"):
-        if node.name not in unheard:
+        if node.name not in unconnected:
             refs = (Ref("job", name, project) for project, name in leftovers.get(LEFTOVERS + node.name, ()))
             for ref in (ref for ref in refs if resource_rows.find_uid(tx, ref) is None):
                 message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory and volumes"

@@ -34,9 +34,11 @@ def delete_expired(tx: Tx) -> list[Callable[[Tx], None]]:
 
 
 def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
-    """A job that runs every minute would gather 40,000 effects per month, and each of its reconciles reads them."""
+    """Prune old cron runs: a per-minute job accumulates 40,000 effects per month, and every reconcile reads them."""
     keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, tx.now - CRON_RUN_RETENTION_SECONDS)
-    return [partial(retention.drop_effects, keys=keys[at : at + AT_ONCE]) for at in range(0, len(keys), AT_ONCE)]
+    return [
+        partial(retention.drop_effects, keys=keys[start : start + AT_ONCE]) for start in range(0, len(keys), AT_ONCE)
+    ]
 
 
 CHORES = (delete_expired, drop_cron_runs)
@@ -54,9 +56,9 @@ def _migrations(tx: Tx, before: float) -> Iterator[Ref]:
 def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
     """A drain is retained for as long as it keeps its node unschedulable."""
     for drain in resources.list_all(tx, "drain"):
-        closed = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
-        runs = isinstance(drain, Drain) and drain.runs
-        if not (closed or runs) and _ended_at(drain) < before:
+        cordoned = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
+        is_running = isinstance(drain, Drain) and drain.runs
+        if not (cordoned or is_running) and _ended_at(drain) < before:
             yield drain.ref
     for notice in resources.list_all(tx, "interruption"):
         if notice.status.outcome is not None and _ended_at(notice) < before:

@@ -23,16 +23,16 @@ CHECK_SECONDS = 1.0
 
 
 class SilenceDetector:
-    """Wakes nodes whose silence has begun, once a second. The manager starts and stops it.
+    """Checks once per second for nodes that have stopped responding, and enqueues them.
 
-    A node that it misses is found by the node's own periodic pass.
+    The manager starts and stops it. Any node that it misses is caught by the node's own periodic reconcile.
     """
 
     def __init__(self, store: Store, environment: Environment, epoch: ClockEpoch) -> None:
         self._store = store
         self._epoch = epoch
         self._writer = RetryingWriter(store, environment)
-        self._seen = 0.0
+        self._checked_until = 0.0
         self._reported: ClockChange | None = None
         self._task = PeriodicTask(environment, "hearing", self._check, CHECK_SECONDS)
 
@@ -44,28 +44,28 @@ class SilenceDetector:
         self._task.stop()
 
     def wake_silent_nodes(self) -> Sequence[str]:
-        """Wake the nodes whose silence began since the last check, and return their names.
+        """Enqueue the nodes that became unresponsive since the last check, and return their names.
 
-        Each check begins where the last one ended, so that a clock that is set back leaves no gap.
+        Each check resumes where the previous one ended, so setting the clock back does not leave a gap.
         """
         started = self._store.heard_since(self._epoch.since())
         self._report_clock_change()
         with self._store.read() as tx:
             now = tx.now
-            fell = nodes.newly_silent(tx, after=self._seen, until=now, started=started)
-        if fell:
-            self._writer.write(partial(_wake, names=fell))
-        self._seen = now
-        return fell
+            names = nodes.newly_silent(tx, after=self._checked_until, until=now, started=started)
+        if names:
+            self._writer.write(partial(_enqueue_nodes, names=names))
+        self._checked_until = now
+        return names
 
     def _report_clock_change(self) -> None:
-        """Record an event on every pool, since the times of all their jobs are affected."""
+        """Record an event on every pool, since a clock change affects the timing of all jobs."""
         change = self._epoch.change
         if change is not None and change != self._reported:
             self._reported = change
             direction = "forward" if change.seconds > 0 else "back"
-            message = f"the clock of the server was set {direction} by {format_duration(abs(change.seconds))}"
-            log.warning("the clock was changed", seconds=round(change.seconds, 3))
+            message = f"the server's clock was set {direction} by {format_duration(abs(change.seconds))}"
+            log.warning("system clock changed", seconds=round(change.seconds, 3))
             self._writer.write(partial(_add_event, event=Event("ClockChanged", message, "Warning")))
 
     def _check(self) -> None:
@@ -77,7 +77,7 @@ def _add_event(tx: Tx, event: Event) -> None:
         events.add(tx, pool.ref, pool.uid, event)
 
 
-def _wake(tx: Tx, names: Sequence[str]) -> None:
+def _enqueue_nodes(tx: Tx, names: Sequence[str]) -> None:
     for name in names:
         if resources.contains(tx, Ref("node", name)):
             queue.enqueue(tx, Ref("node", name))

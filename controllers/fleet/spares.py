@@ -1,4 +1,4 @@
-"""Spares: a node that is kept ready until its first claim, which makes it an ordinary one for good."""
+"""Spare nodes, which are kept warm until their first allocation permanently turns them into regular nodes."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from rmctl.store.errors import InsufficientCapacity
 
 
 def consume(tx: Tx, node: str) -> None:
-    """Record the first claim on a spare. Does nothing for other nodes."""
-    found = _find(tx, node)
-    if found is None or not found.is_spare:
+    """Mark a spare as consumed by its first allocation. A no-op for other nodes."""
+    spare_node = _find(tx, node)
+    if spare_node is None or not spare_node.is_spare:
         return
-    spare = (found.status.spare or SpareStatus()).model_copy(update={"consumed": True})
-    resources.replace_status(tx, found, found.status.model_copy(update={"spare": spare}))
+    spare = (spare_node.status.spare or SpareStatus()).model_copy(update={"consumed": True})
+    resources.replace_status(tx, spare_node, spare_node.status.model_copy(update={"spare": spare}))
 
 
 def check_unconsumed(tx: Tx, node: str) -> None:
-    """Raises InsufficientCapacity if the spare has or had a claim, so that it must not be ended as a spare."""
+    """Raise InsufficientCapacity if the node has ever had an allocation, and so must not be terminated as a spare."""
     ledger.check_vacant(tx, node)
-    found = _find(tx, node)
-    if found is not None and not found.is_spare:
-        raise InsufficientCapacity(node, f"{node} has had a job, and is an ordinary node since")
+    spare_node = _find(tx, node)
+    if spare_node is not None and not spare_node.is_spare:
+        raise InsufficientCapacity(node, f"{node} has run a job and is no longer a spare")
 
 
 def tag(tx: Tx, node: str, fields: Document | None) -> None:
-    """Change fields of the node's `spare`, or remove it if `fields` is None."""
-    found = _find(tx, node)
-    if found is None or found.deleting:
+    """Update fields in the node's `spare`, or remove it if `fields` is None."""
+    spare_node = _find(tx, node)
+    if spare_node is None or spare_node.deleting:
         return
-    document = {name: value for name, value in found.document.items() if name != "spare"}
+    document = {name: value for name, value in spare_node.document.items() if name != "spare"}
     if fields is not None:
-        document["spare"] = {**found.document["spare"], **fields}
-    resources.replace(tx, found, document=document)
+        document["spare"] = {**spare_node.document["spare"], **fields}
+    resources.replace(tx, spare_node, document=document)
 
 
 def _find(tx: Tx, node: str) -> Node | None:
-    """The node, if it is or was a spare."""
-    found = resources.find(tx, Ref("node", node))
-    return found if isinstance(found, Node) and found.spec.spare is not None else None
+    """Return the node if it is or was a spare, or None otherwise."""
+    resource = resources.find(tx, Ref("node", node))
+    return resource if isinstance(resource, Node) and resource.spec.spare is not None else None
 
 
 def spare_pool_of(_tx: Tx, node: Node) -> list[Ref]:
@@ -50,7 +50,7 @@ def spare_pool_of(_tx: Tx, node: Node) -> list[Ref]:
 
 
 def spare_changed(before: Node, after: Node) -> bool:
-    """Whether the node is a spare that has connected, been consumed, or changed its warmth or schedulability."""
+    """Return True if the node is a spare whose connection, consumption, warmth or schedulability has changed."""
     return after.spec.spare is not None and _state(before.status) != _state(after.status)
 
 

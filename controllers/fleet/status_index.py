@@ -39,7 +39,7 @@ NO_LABELS: Mapping[str, str] = {}
 
 
 class ConditionKey(NamedTuple):
-    """The labels of the metric `rm_resources`."""
+    """The label values for the `rm_resources` metric."""
 
     kind: str
     condition: str
@@ -48,9 +48,9 @@ class ConditionKey(NamedTuple):
 
 
 class Line(NamedTuple):
-    """The indexed fields of one resource; `name` is its display name.
+    """The indexed fields of one resource. `name` is the display name.
 
-    `since` is the last transition of `ready`, or 0 if the resource has not been reconciled since its spec changed.
+    `since` is the last transition time of `ready`, or 0 if the resource has not been reconciled since its spec changed.
     """
 
     uid: str
@@ -64,7 +64,7 @@ class Line(NamedTuple):
     message: str
     since: float
     cause: str
-    """The message without the state that `reason` names, if the status has that separately."""
+    """The message without the state that `reason` already names, if the status stores the two separately."""
     stalled: bool
     down: bool
     node: str
@@ -75,13 +75,13 @@ class Line(NamedTuple):
     labels: Mapping[str, str]
     pending: bool
     elastic: bool
-    """Whether it is a pool with an elastic tier."""
+    """True for a pool with an elastic tier."""
     held: str
-    """Why a pool is not replacing its lost nodes, or empty."""
+    """The reason why a pool is not replacing its lost nodes, or an empty string."""
     resource_version: int
     waiting_since: float | None
     moving: bool
-    """Whether it is an unfinished migration or drain."""
+    """True for an unfinished migration or drain."""
     condition_keys: tuple[ConditionKey, ...]
     alertable: tuple[Problem, ...]
 
@@ -95,14 +95,14 @@ class Line(NamedTuple):
         return self.ready == "True" and not (busy or self.down or self.alertable)
 
     def is_problem(self, now: float) -> bool:
-        """Whether it needs attention. A transient state does only once it has stalled or outlasted its grace period."""
+        """Return True if the resource needs attention. Transient states count only when stalled or overdue."""
         if not progress.is_problem(self.kind, self.ready, self.reason) or self.is_finished:
             return False
         overdue = bool(self.since) and now - self.since >= TRANSIENT_GRACE_SECONDS
         return self.stalled or overdue or self.reason not in TRANSIENT_REASONS
 
     def look(self, now: float) -> str:
-        """The CSS class of its state."""
+        """Return the CSS class for the resource's state."""
         if self.ready == "True":
             return "good"
         return ("unsure" if self.ready == "Unknown" else "bad") if self.is_problem(now) else "idle"
@@ -115,15 +115,15 @@ class Lines:
     revision: int = -1
     by_uid: Mapping[str, Line] = field(default_factory=dict)
     by_kind: Mapping[str, tuple[Line, ...]] = field(default_factory=dict)
-    """Each sorted by `IN_ORDER`."""
+    """Each tuple is sorted by name, project and uid."""
     unsettled: Mapping[str, Line] = field(default_factory=dict)
-    """By uid. Most queries scan only these."""
+    """Keyed by uid. Most queries only need to scan these entries."""
     condition_counts: Counter[ConditionKey] = field(default_factory=Counter)
     project_counts: Counter[str] = field(default_factory=lambda: Counter(default=1))
     corrupt: Mapping[str, Ref] = field(default_factory=dict)
-    """By uid, the resources whose rows do not match their checksum."""
+    """Resources whose rows fail checksum verification, keyed by uid."""
     limited_to: frozenset[str] | None = None
-    """The projects of a limited caller, whose pages show nothing about the fleet."""
+    """The projects that a project-scoped caller can access. Such callers see nothing about the fleet."""
 
     def __len__(self) -> int:
         return sum(map(len, self.by_kind.values()))
@@ -133,35 +133,38 @@ class Lines:
 
     @property
     def pending_jobs(self) -> list[Line]:
-        return [line for line in self.unsettled.values() if line.kind == "job" and line.pending]
+        return [entry for entry in self.unsettled.values() if entry.kind == "job" and entry.pending]
 
     @property
     def projects(self) -> tuple[str, ...]:
-        """`default` and every project that has resources."""
+        """`default`, plus every project that has resources."""
         return tuple(sorted(filter(None, self.project_counts)))
 
     def problems(self, now: float) -> tuple[Line, ...]:
-        return tuple(line for line in self.unsettled.values() if line.is_problem(now))
+        return tuple(entry for entry in self.unsettled.values() if entry.is_problem(now))
 
     def changing(self) -> int:
-        """The number of resources that are neither ready nor finished."""
-        return sum(line.ready != "True" and not line.is_finished for line in self.unsettled.values())
+        """Return the number of resources that are neither ready nor finished."""
+        return sum(entry.ready != "True" and not entry.is_finished for entry in self.unsettled.values())
 
     def alertable(self, project: str | None) -> list[Problem]:
-        """The problems of one project, or of all resources, oldest first."""
-        lines = (line for line in self.unsettled.values() if project in (None, line.project))
-        problems = (problem for line in lines for problem in line.alertable)
+        """Return the problems in one project, or in all projects, oldest first."""
+        entries = (entry for entry in self.unsettled.values() if project in (None, entry.project))
+        problems = (problem for entry in entries for problem in entry.alertable)
         return sorted(problems, key=attrgetter("since", "ref", "condition"))
 
     def within(self, projects: frozenset[str] | None) -> Lines:
-        """The view of a caller who is limited to these projects. It has no fleet-wide kinds, `by_uid` or conditions."""
+        """Return a snapshot limited to these projects. It omits fleet-wide kinds, `by_uid` and condition counts."""
         if projects is None:
             return self
-        kinds = {kind: tuple(line for line in of if line.project in projects) for kind, of in self.by_kind.items()}
+        kinds = {
+            kind: tuple(entry for entry in entries if entry.project in projects)
+            for kind, entries in self.by_kind.items()
+        }
         return Lines(
             self.revision,
-            by_kind={kind: of for kind, of in kinds.items() if of},
-            unsettled={uid: line for uid, line in self.unsettled.items() if line.project in projects},
+            by_kind={kind: entries for kind, entries in kinds.items() if entries},
+            unsettled={uid: entry for uid, entry in self.unsettled.items() if entry.project in projects},
             project_counts=Counter(projects),
             corrupt={uid: ref for uid, ref in self.corrupt.items() if ref.project in projects},
             limited_to=projects,
@@ -169,32 +172,32 @@ class Lines:
 
 
 class StatusIndex:
-    """Holds the newest committed snapshot. Any thread may read it."""
+    """Holds the latest committed snapshot. Safe to read from any thread."""
 
     def __init__(self) -> None:
         self._committed = Lines()
         self._staged: Lines | None = None
         self._catching_up = Lock()
-        """Keeps concurrent readers from repeating each other's work. The writer never waits for it."""
+        """Prevents concurrent readers from duplicating work. The writer never acquires it."""
 
     def read(self, tx: Tx) -> Lines:
-        """A snapshot that is at least as new as `tx`; in a write transaction, exactly the state of `tx`.
+        """Return a snapshot at least as recent as `tx`. In a write transaction, it matches `tx` exactly.
 
-        A write may still roll back, and its revision numbers are then reused. So its snapshot is only staged, as a
-        notification of that transaction, until `on_commit` receives it.
+        A write may still roll back, in which case its revision numbers are reused. Its snapshot is therefore only
+        staged, as a notification on that transaction, until `on_commit` receives it.
         """
         if tx.writable:
-            lines = self._staged = _caught_up(self._committed, tx)
-            tx.notify(lines)
-            return lines
+            snapshot = self._staged = _caught_up(self._committed, tx)
+            tx.notify(snapshot)
+            return snapshot
         with self._catching_up:
-            lines = self._committed = _caught_up(self._committed, tx)
-            return lines
+            snapshot = self._committed = _caught_up(self._committed, tx)
+            return snapshot
 
-    def on_commit(self, notes: Sequence[object]) -> None:
-        """The store listener. Without it, write transactions catch up from the last read-only snapshot every time."""
+    def on_commit(self, notifications: Sequence[object]) -> None:
+        """Publish the staged snapshot. Otherwise every write would catch up from the last read-only snapshot."""
         staged, self._staged = self._staged, None
-        if staged is not None and any(note is staged for note in notes):
+        if staged is not None and any(notification is staged for notification in notifications):
             self._committed = staged
 
 
@@ -202,14 +205,14 @@ def _caught_up(old: Lines, tx: Tx) -> Lines:
     head = changes.head(tx)
     if head <= old.revision:
         return old
-    if old.revision < 0 or changes.oldest(tx) > old.revision + 1:  # the log no longer reaches back that far
+    if old.revision < 0 or changes.oldest(tx) > old.revision + 1:  # the change log has been pruned since
         return _updated(old, head, {*old.by_uid, *old.corrupt}, listing.everything(tx))
     uids = listing.changed_since(tx, old.revision)
     return _updated(old, head, set(uids), listing.rows_of(tx, uids))
 
 
 def _updated(old: Lines, revision: int, stale: set[str], rows: Iterable[Any]) -> Lines:
-    """A copy in which `rows` replace the lines with `stale` uids. Only rows with a new version are parsed."""
+    """Return a copy with the `stale` entries replaced by `rows`. Only rows with a new version are parsed."""
     added, corrupt = [], {uid: ref for uid, ref in old.corrupt.items() if uid not in stale}
     for row in rows:
         if row.uid in old.by_uid and old.by_uid[row.uid].resource_version == row.resource_version:
@@ -221,32 +224,32 @@ def _updated(old: Lines, revision: int, stale: set[str], rows: Iterable[Any]) ->
             corrupt[row.uid] = error.ref
     by_uid, unsettled = dict(old.by_uid), dict(old.unsettled)
     removed = [by_uid.pop(uid) for uid in stale if uid in by_uid]
-    kinds = {kind: list(old.of(kind)) for kind in {line.kind for line in (*removed, *added)}}
-    for line in removed:
-        del kinds[line.kind][bisect_left(kinds[line.kind], IN_ORDER(line), key=IN_ORDER)]
-        unsettled.pop(line.uid, None)
-    for line in added:
-        insort(kinds[line.kind], line, key=IN_ORDER)
-        by_uid[line.uid] = line
-        if not line.is_settled:
-            unsettled[line.uid] = line
+    kinds = {kind: list(old.of(kind)) for kind in {entry.kind for entry in (*removed, *added)}}
+    for entry in removed:
+        del kinds[entry.kind][bisect_left(kinds[entry.kind], IN_ORDER(entry), key=IN_ORDER)]
+        unsettled.pop(entry.uid, None)
+    for entry in added:
+        insort(kinds[entry.kind], entry, key=IN_ORDER)
+        by_uid[entry.uid] = entry
+        if not entry.is_settled:
+            unsettled[entry.uid] = entry
     return Lines(
         revision,
         by_uid,
-        {kind: tuple(lines) for kind, lines in sorted({**old.by_kind, **kinds}.items()) if lines},
+        {kind: tuple(entries) for kind, entries in sorted({**old.by_kind, **kinds}.items()) if entries},
         unsettled,
         old.condition_counts + _count_conditions(added) - _count_conditions(removed),
-        old.project_counts + Counter(line.project for line in added) - Counter(line.project for line in removed),
+        old.project_counts + Counter(entry.project for entry in added) - Counter(entry.project for entry in removed),
         corrupt,
     )
 
 
-def _count_conditions(lines: Iterable[Line]) -> Counter[ConditionKey]:
-    return Counter(key for line in lines for key in line.condition_keys)
+def _count_conditions(entries: Iterable[Line]) -> Counter[ConditionKey]:
+    return Counter(key for entry in entries for key in entry.condition_keys)
 
 
 def line_of(row: Any) -> Line:
-    """Reads plain JSON, which is several times faster than validating the models. Common values are interned."""
+    """Build an entry from raw JSON, which is several times faster than model validation. Common values are interned."""
     kind, status, spec = intern(row.kind), json.loads(row.status), json.loads(row.spec)
     conditions = {condition["type"]: condition for condition in status.get("conditions") or ()}
     ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
@@ -304,7 +307,7 @@ def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tupl
 
 
 def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[Problem, ...]:
-    """One problem per abnormal condition, unless the resource is finished or being deleted."""
+    """Return one problem per abnormal condition, unless the resource is finished or being deleted."""
     ready = conditions.get("Ready", {})
     if row.deletion_timestamp is not None or progress.is_finished(row.kind, ready.get("reason", "")):
         return ()
@@ -340,6 +343,6 @@ def _text(value: object) -> str:
 
 
 def _restarts(value: object) -> int:
-    """Restarts in the last hour. A custom kind may use the field name for something else."""
+    """Return the restart count for the last hour. Custom kinds may use the same field name for something else."""
     count = value.get("lastHour") if isinstance(value, dict) else None
     return count if isinstance(count, int) else 0

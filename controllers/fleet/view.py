@@ -1,4 +1,4 @@
-"""The fleet as the placer sees it, kept up to date with every commit."""
+"""The placer's in-memory view of the fleet, updated on every commit."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ from rmctl.store.store import Store
 FOLLOWED = frozenset(
     {ResourceWritten, ResourceDeleted, Reserved, Released, RoomSet, DevicesSet, BlocksChanged, NodeReported}
 ) | {CatalogChanged, JobOutranked}
-"""The notes that change the view."""
+"""The notification types that update the view."""
 
 
 class Fleet:
-    """Holds the shared fleet view, on which passes plan, and which jobs and reservations wait in each pool.
+    """Holds the shared fleet view that reconciles plan against, and the backlog of each pool.
 
-    The view follows each write within its transaction, so that a pass plans on what the passes before it have claimed.
-    Everything is read and changed under the lock `store.publishing`, which the writer holds during a transaction: a
-    snapshot opened under the lock shows the same state as the view.
+    Each write updates the view within its transaction, so a reconcile sees the allocations made by earlier ones. All
+    access happens under the `store.publishing` lock, which the writer holds during a transaction. A snapshot opened
+    under that lock is therefore consistent with the view.
     """
 
     def __init__(self, store: Store, scheduling: Scheduling = PLAIN) -> None:
@@ -65,31 +65,31 @@ class Fleet:
     def _clear(self) -> None:
         self.view = FleetView()
         self.nodes = PoolNodes()
-        self._rooms: dict[str, dict[str, tuple[int, int]]] = {}
+        self._capacities: dict[str, dict[str, tuple[int, int]]] = {}
         self._facts: dict[str, NodeFacts] = {}
-        self._unheard: set[str] = set()
+        self._unconnected: set[str] = set()
         """Nodes whose agents have not connected since the server started."""
-        self._unheard_of: dict[str, tuple[frozenset[str], bool]] = {}
-        """By pool, the answer of `unheard_nodes` until a node changes: each pass of a job asks."""
+        self._unconnected_cache: dict[str, tuple[frozenset[str], bool]] = {}
+        """Caches the unconnected nodes per pool until a node changes, since every job reconcile needs them."""
         self._blocks: dict[str, tuple[str, ...]] = {}
-        self._boards: dict[str, NodeDevices | None] = {}
+        self._devices: dict[str, NodeDevices | None] = {}
         self._pools: dict[str, PoolSpec] = {}
         self._tiers: dict[str, dict[str, str]] = {}
-        self._homes: dict[str, str] = {}
-        """By pool, the tier of nodes without one."""
+        self._default_tiers: dict[str, str] = {}
+        """The tier for nodes that do not specify one, keyed by pool."""
         self._revision = 0
         self._placements = 0
         self.backlogs: dict[str, Backlog] = {}
-        """By pool."""
+        """Keyed by pool."""
         self._services: dict[str, tuple[NodeServiceSpec, Needs]] = {}
-        """By name, the node services whose pass has found out what they need."""
+        """The node services whose requirements have been computed, keyed by name."""
         self._preempting: dict[str, Reservation] = {}
-        """By uid, the reservations that ask others to make room for them."""
+        """The reservations that are preempting others, keyed by uid."""
         self.touched: set[tuple[str, str]] = set()
-        """Pools and nodes, as (kind, name), whose totals have changed since their last refresh."""
+        """The (kind, name) of each pool and node whose totals have changed since the last refresh."""
 
     def hydrate(self) -> None:
-        """Load the whole store once, then follow its writes."""
+        """Load the current state from the store, then subscribe to its writes."""
         with self._store.publishing:
             with self._store.read_followed() as tx:
                 self._load(tx)
@@ -97,60 +97,63 @@ class Fleet:
             self._store.subscribe(self.status_index.on_commit)
 
     def reload(self, tx: Tx) -> None:
-        """Load the store again. Nodes that were heard stay so, and jobs that wait look for a place again."""
-        heard = self._facts.keys() - self._unheard
+        """Reload from the store. Connected nodes stay connected, and pending jobs are offered capacity again."""
+        connected = self._facts.keys() - self._unconnected
         self._clear()
         self._load(tx)
-        self._unheard -= heard
+        self._unconnected -= connected
         self.touched.update(("node", name) for name in self.nodes.by_name)
 
     @contextmanager
     def planning(self) -> Iterator[None]:
-        """Keep the view as it is: no transaction runs meanwhile."""
+        """Freeze the view by blocking write transactions for the duration of the block."""
         with self._store.publishing:
             yield
 
     def unheard_nodes(self, pool: str) -> tuple[frozenset[str], bool]:
-        """Open nodes whose agents have not connected since the server started, and whether those are all open nodes."""
-        if pool not in self._unheard_of:
-            self._unheard_of[pool] = self._find_unheard(pool)
-        return self._unheard_of[pool]
+        """Return the schedulable nodes that have not connected since the server started, and True if none has."""
+        if pool not in self._unconnected_cache:
+            self._unconnected_cache[pool] = self._find_unconnected(pool)
+        return self._unconnected_cache[pool]
 
-    def _find_unheard(self, pool: str) -> tuple[frozenset[str], bool]:
+    def _find_unconnected(self, pool: str) -> tuple[frozenset[str], bool]:
         known = self.nodes.by_name
-        unheard = (known[name] for name in self._unheard if name in known and not self._blocks.get(name))
-        names = frozenset(node.name for node in unheard if node.spec.pool == pool)
+        unconnected = (known[name] for name in self._unconnected if name in known and not self._blocks.get(name))
+        names = frozenset(node.name for node in unconnected if node.spec.pool == pool)
         if not names:
             return names, False
-        others = (node for name, node in known.items() if node.spec.pool == pool and name not in self._unheard)
+        others = (node for name, node in known.items() if node.spec.pool == pool and name not in self._unconnected)
         return names, all(self._blocks.get(node.name) for node in others)
 
     def seen(self) -> Document:
-        """The state of the view for a replay: the newest revision and placement entry that it shows."""
+        """Return the view's version for replays: the latest revision and placement log entry that it reflects."""
         return {"revision": self._revision, "placements": self._placements}
 
     def backlog(self, pool: str) -> Backlog:
         if pool not in self.backlogs:
-            refuses = any(plugin.filters or plugin.pickers or plugin.admit for plugin in self.scheduling.plugins)
-            self.backlogs[pool] = Backlog(self.view, by_name=refuses)
+            may_reject = any(plugin.filters or plugin.pickers or plugin.admit for plugin in self.scheduling.plugins)
+            self.backlogs[pool] = Backlog(self.view, by_name=may_reject)
         return self.backlogs[pool]
 
     def scratch(self) -> FleetView:
-        """A copy of the view as it is now."""
+        """Return a copy of the current view."""
         with self.planning():
             return self.view.copy()
 
     def line(self, pool: str) -> tuple[Reservation, ...]:
-        """Reservations of the pool that wait, the oldest first."""
-        found = [one for one in self.backlog(pool) if isinstance(one, Reservation)]
+        """Return the pool's pending reservations, oldest first."""
+        reservations = [entry for entry in self.backlog(pool) if isinstance(entry, Reservation)]
         return tuple(
-            sorted(found, key=lambda one: (one.status.waiting_since or one.created_at, one.created_at, one.uid))
+            sorted(
+                reservations,
+                key=lambda entry: (entry.status.waiting_since or entry.created_at, entry.created_at, entry.uid),
+            )
         )
 
     def preempting(self, pool: str) -> tuple[Reservation, ...]:
-        """Reservations of the pool that ask others to make room for them, the oldest first."""
-        found = (one for one in self._preempting.values() if one.spec.pool == pool)
-        return tuple(sorted(found, key=lambda one: (one.created_at, one.uid)))
+        """Return the pool's reservations that are preempting others, oldest first."""
+        reservations = (reservation for reservation in self._preempting.values() if reservation.spec.pool == pool)
+        return tuple(sorted(reservations, key=lambda reservation: (reservation.created_at, reservation.uid)))
 
     def _load(self, tx: Tx) -> None:
         self._revision, self._placements = changes.head(tx), placement_log.head(tx)
@@ -160,72 +163,72 @@ class Fleet:
         for service in resources.list_all(tx, "node-service"):
             assert isinstance(service, NodeService)
             self._service(service)
-        self._rooms = ledger.all_rooms(tx)
+        self._capacities = ledger.all_rooms(tx)
         self._blocks = ledger.all_blocks(tx)
-        self._boards = {node: board_of(found) for node, found in device_bookings.all_devices(tx).items()}
+        self._devices = {node: board_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
         self._facts = {facts.node: facts for facts in nodes.all_facts(tx)}
-        self._unheard = {name for name, facts in self._facts.items() if not facts.connected}
-        for allocation in ledger.list_allocations(tx):  # first: each node then adds up its claims once
+        self._unconnected = {name for name, facts in self._facts.items() if not facts.connected}
+        for allocation in ledger.list_allocations(tx):  # before the nodes, so each sums its claims only once
             self.view.put_claim(claim_of(allocation))
         for node in resources.list_all(tx, "node"):
             assert isinstance(node, Node)
             self.nodes.put(node)
-            self._show(node.name)
+            self._refresh_node(node.name)
         for job in (*resource_rows.list_pending(tx, "job"), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
             self._job(job)
         for backlog in self.backlogs.values():
             backlog.unblock()
 
-    def follow(self, notes: Sequence[object]) -> None:
+    def follow(self, notifications: Sequence[object]) -> None:
         released = []
-        for note in [note for note in notes if type(note) in FOLLOWED]:
-            match note:
+        for notification in [notification for notification in notifications if type(notification) in FOLLOWED]:
+            match notification:
                 case ResourceWritten(resource=resource):
                     self._revision = max(self._revision, resource.resource_version)
-                    self._written(resource)
+                    self._on_written(resource)
                 case ResourceDeleted(resource=resource, revision=revision):
                     self._revision = max(self._revision, revision)
-                    self._forget(resource)
+                    self._on_deleted(resource)
                 case Reserved(allocation=allocation):
-                    self._placements = max(self._placements, note.number)
+                    self._placements = max(self._placements, notification.number)
                     self.view.put_claim(claim_of(allocation))
                     self._touch(allocation)
                 case Released(allocation=allocation):
-                    self._placements = max(self._placements, note.number)
+                    self._placements = max(self._placements, notification.number)
                     self.view.drop_claim(allocation.id)
                     self._touch(allocation)
                     released.append(allocation)
-                case RoomSet(node=name, room=room):
-                    self._rooms[name] = room
-                    self._show(name)
+                case RoomSet(node=name, room=capacity):
+                    self._capacities[name] = capacity
+                    self._refresh_node(name)
                 case DevicesSet(node=name, devices=devices):
-                    self._placements = max(self._placements, note.number)
-                    self._boards[name] = board_of(devices)
+                    self._placements = max(self._placements, notification.number)
+                    self._devices[name] = board_of(devices)
                     self.touched.add(("node", name))
-                    self._show(name)
+                    self._refresh_node(name)
                 case BlocksChanged(node=name, reasons=reasons):
                     self._blocks[name] = reasons
                     self.touched.add(("node", name))
-                    self._show(name)
+                    self._refresh_node(name)
                 case NodeReported(facts=facts):
                     self._facts[facts.node] = facts
-                    self._unheard.discard(facts.node)
-                    self._show(facts.node)
+                    self._unconnected.discard(facts.node)
+                    self._refresh_node(facts.node)
                 case CatalogChanged(pool=pool):
                     self.backlog(pool).unblock()
                 case JobOutranked(pool=pool, uid=uid):
                     self.backlog(pool).defer(uid)
                 case _:
                     pass
-        for allocation in released:  # last, so that it also counts for a job that these notes have made pending
+        for allocation in released:  # last, so that it also applies to jobs that just became pending
             self.backlog(allocation.pool).unblock(allocation)
 
-    def _written(self, resource: Any) -> None:
+    def _on_written(self, resource: Any) -> None:
         match resource:
             case Node():
                 self.nodes.put(resource)
-                self._show(resource.name)
+                self._refresh_node(resource.name)
             case Pool():
                 self._pool(resource)
             case NodeService():
@@ -236,19 +239,19 @@ class Fleet:
                 pass
 
     def _pool(self, pool: Pool) -> None:
-        """Only a changed spec counts as a gain of capacity, not the figures in the status."""
+        """Only a spec change can add capacity. Changes to the status totals are ignored."""
         if self._pools.get(pool.name) != pool.spec:
             self._pools[pool.name] = pool.spec
             self._tiers[pool.name] = {tier.name: tier.kind for tier in pool.spec.tiers}
             fixed = pool.spec.fixed_tier
-            self._homes[pool.name] = "" if fixed is None else fixed.name
+            self._default_tiers[pool.name] = "" if fixed is None else fixed.name
             self.backlog(pool.name).unblock()
             for node in self.nodes.list_all(pool.name):
                 self.touched.add(("node", node.name))
-                self._show(node.name)
+                self._refresh_node(node.name)
 
     def _service(self, service: NodeService) -> None:
-        """Keep capacity free for a service, on its nodes and on machines to come."""
+        """Set aside capacity for a node service on its current and future nodes."""
         needs = None if service.deleting else service.status.needs
         if needs is not None and self._services.get(service.name) != (service.spec, needs):
             self._services[service.name] = service.spec, needs
@@ -262,9 +265,11 @@ class Fleet:
 
     def _job(self, job: Pending) -> None:
         placed = job.status.node if isinstance(job, Job) else job.status.allocations
-        own = self.backlog(job.spec.pool) if job.status.phase == "pending" and not (job.deleting or placed) else None
+        job_backlog = (
+            self.backlog(job.spec.pool) if job.status.phase == "pending" and not (job.deleting or placed) else None
+        )
         for backlog in list(self.backlogs.values()):
-            if backlog is own:
+            if backlog is job_backlog:
                 backlog.put(job)
             else:
                 backlog.drop(job.uid)
@@ -274,42 +279,42 @@ class Fleet:
                 self._preempting[job.uid] = job
         self.touched.add(("pool", job.spec.pool))
 
-    def _forget(self, gone: Any) -> None:
-        match gone:
+    def _on_deleted(self, resource: Any) -> None:
+        match resource:
             case Node():
-                self.nodes.drop(gone.name)
-                self._unheard_of.clear()
-                self._rooms.pop(gone.name, None)
-                self._facts.pop(gone.name, None)
-                self._unheard.discard(gone.name)
-                self._blocks.pop(gone.name, None)
-                self._boards.pop(gone.name, None)
-                self.view.remove_node(gone.name)
-                self.touched.add(("pool", gone.spec.pool))
-                if gone.spec.provider != "agent":  # another machine may be ordered instead
-                    self.backlog(gone.spec.pool).unblock()
+                self.nodes.drop(resource.name)
+                self._unconnected_cache.clear()
+                self._capacities.pop(resource.name, None)
+                self._facts.pop(resource.name, None)
+                self._unconnected.discard(resource.name)
+                self._blocks.pop(resource.name, None)
+                self._devices.pop(resource.name, None)
+                self.view.remove_node(resource.name)
+                self.touched.add(("pool", resource.spec.pool))
+                if resource.spec.provider != "agent":  # a replacement can now be launched
+                    self.backlog(resource.spec.pool).unblock()
             case Pool():
-                self._pools.pop(gone.name, None)
-            case NodeService() if gone.name in self._services:
-                self._service(gone)
+                self._pools.pop(resource.name, None)
+            case NodeService() if resource.name in self._services:
+                self._service(resource)
             case Job() | Reservation():
-                self.backlog(gone.spec.pool).drop(gone.uid)
-                self._preempting.pop(gone.uid, None)
-                self.touched.add(("pool", gone.spec.pool))
+                self.backlog(resource.spec.pool).drop(resource.uid)
+                self._preempting.pop(resource.uid, None)
+                self.touched.add(("pool", resource.spec.pool))
             case _:
                 pass
 
     def _touch(self, allocation: Allocation) -> None:
         self.touched.update({("pool", allocation.pool), ("node", allocation.node)})
 
-    def _show(self, name: str) -> None:
-        self._unheard_of.clear()
+    def _refresh_node(self, name: str) -> None:
+        self._unconnected_cache.clear()
         node = self.nodes.by_name.get(name)
         if node is None:
             return
-        seen_node = self._view_of(node)
+        node_view = self._view_of(node)
         before = self.view.node(name)
-        self.view.put_node(seen_node)
+        self.view.put_node(node_view)
         after = self.view.node(name)
         if before != after:
             self.touched.add(("pool", node.spec.pool))
@@ -318,11 +323,11 @@ class Fleet:
                 self.backlog(node.spec.pool).unblock()
 
     def _view_of(self, node: Node) -> NodeView:
-        room = self._rooms.get(node.name, {})
+        capacity = self._capacities.get(node.name, {})
         facts = self._facts.get(node.name)
         blocks = self._blocks.get(node.name, ())
         tiers = self._tiers.get(node.spec.pool, {})
-        tier = node.spec.tier or self._homes.get(node.spec.pool, "")
+        tier = node.spec.tier or self._default_tiers.get(node.spec.pool, "")
         return NodeView(
             name=node.name,
             pool=node.spec.pool,
@@ -333,16 +338,16 @@ class Fleet:
             labels={
                 key: (value, "system" if key.startswith("rmctl/") else "person") for key, value in node.labels.items()
             },
-            no_schedule=blocks if room else tuple(dict.fromkeys((*blocks, "no inventory"))),
-            capacity=Amounts(*(room.get(resource, (0, 0))[1] for resource in ("vcpu", "cores", "memory"))),
+            no_schedule=blocks if capacity else tuple(dict.fromkeys((*blocks, "no inventory"))),
+            capacity=Amounts(*(capacity.get(resource, (0, 0))[1] for resource in ("vcpu", "cores", "memory"))),
             images=frozenset(facts.inventory.images) if facts else frozenset(),
-            board=self._boards.get(node.name),
+            board=self._devices.get(node.name),
             spare=spare_of(node.spec, node.status),
         )
 
 
 def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:
-    """A node service as the placer sees it."""
+    """Convert a node service to the placer's representation."""
     return Service(
         Amounts(needs.capacity_milli, needs.cores, needs.memory_mib),
         needs.ports,
@@ -353,7 +358,7 @@ def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:
 
 
 def claim_of(allocation: Allocation) -> Claim:
-    """An allocation as the placer sees it."""
+    """Convert an allocation to the placer's representation."""
     return Claim(
         allocation=allocation.id,
         owner=f"{allocation.owner.project}/{allocation.owner.name}",
@@ -373,25 +378,25 @@ def claim_of(allocation: Allocation) -> Claim:
 
 
 def less_open(before: NodeView, after: NodeView) -> bool:
-    """Whether the node is open to no job that it was closed to before: only its NoSchedule reasons differ.
+    """Return True if only the NoSchedule reasons changed, and the node accepts no job that it rejected before.
 
-    For a lease of the whole node only dedications matter.
+    For a whole-node lease, only dedications matter.
     """
     if replace(before, no_schedule=after.no_schedule) != after:
         return False
-    gone = set(before.no_schedule) - set(after.no_schedule)
-    if not gone:
+    removed = set(before.no_schedule) - set(after.no_schedule)
+    if not removed:
         return True
-    return not accepts_some_tenant(after.no_schedule) and not any(reason.startswith(DEDICATED) for reason in gone)
+    return not accepts_some_tenant(after.no_schedule) and not any(reason.startswith(DEDICATED) for reason in removed)
 
 
 def _is_usable(node: NodeView | None) -> bool:
-    """Whether node services can run there. They also do on a node that is cordoned or drained."""
+    """Return True if node services can run on the node. They also run on cordoned and drained nodes."""
     return node is not None and set(node.no_schedule).isdisjoint(UNUSABLE)
 
 
 def node_of(machine: NewMachine) -> NodeView:
-    """The node of a machine that is being ordered."""
+    """Return the node view for an instance that is being launched."""
     return NodeView(
         name=machine.node,
         pool=machine.pool,
@@ -407,21 +412,21 @@ def node_of(machine: NewMachine) -> NodeView:
 
 
 def board_of(devices: Sequence[Device]) -> NodeDevices | None:
-    """The devices of a node as the placer sees them; None if it has none."""
+    """Convert a node's devices to the placer's representation. Returns None if there are none."""
     if not devices:
         return None
     positions: dict[str, int] = {}
     atoms = []
     for device in devices:
-        at = positions[device.kind] = positions.get(device.kind, -1) + 1
+        position = positions[device.kind] = positions.get(device.kind, -1) + 1
         attributes = tuple(sorted(device.attributes.items()))
         fields = (attributes, device.numa, device.healthy, device.bookable, device.parent)
-        atoms.append(Atom(device.id, device.kind, *fields, at))
-    return node_devices(atoms, {(device.id, other): word for device in devices for other, word in device.links.items()})
+        atoms.append(Atom(device.id, device.kind, *fields, position))
+    return node_devices(atoms, {(device.id, other): link for device in devices for other, link in device.links.items()})
 
 
 def spare_of(spec: NodeSpec, status: NodeStatus) -> Spare | None:
-    tag, known = spec.spare, status.spare
+    tag, spare_status = spec.spare, status.spare
     if tag is None:
         return None
-    return Spare(tag.reserved_for, tag.exclusive, consumed=known is not None and known.consumed)
+    return Spare(tag.reserved_for, tag.exclusive, consumed=spare_status is not None and spare_status.consumed)

@@ -1,4 +1,4 @@
-"""The jobs of a changed bundle as they are and as they should be, the capacity freed, and what `plan` warns about."""
+"""Compares a changed bundle's current and desired jobs, to compute freed capacity and `plan` warnings."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from rmctl.store.db.transaction import Tx
 
 @dataclass(frozen=True)
 class BundleChange:
-    """`jobs` are the existing jobs by name. The rollout restarts those in `held` only after the others are ready."""
+    """`jobs` holds the existing jobs by name. The rollout restarts the `held` jobs only after the others are ready."""
 
     expected: tuple[Expected, ...]
     jobs: Mapping[str, Job]
     held: frozenset[str]
 
-    def restarts(self, made: Expected) -> bool:
-        """Whether the change ends the present instance of the job."""
-        job = self.jobs.get(made.key.wire)
-        return job is not None and restarts(job.spec, made.spec, job.status.run_fingerprint)
+    def restarts(self, desired: Expected) -> bool:
+        """Return True if the change terminates the job's current instance."""
+        job = self.jobs.get(desired.key.wire)
+        return job is not None and restarts(job.spec, desired.spec, job.status.run_fingerprint)
 
     def restarts_in_place(self, job: Job) -> bool:
-        """Whether the job restarts on its node, since the change gives its references other values."""
-        present = [one.spec for one in self.jobs.values() if not one.deleting]
-        return restarts_for_peers(job.spec, present, [made.spec for made in self.expected])
+        """Return True if the job restarts on its node because the change alters addresses that it references."""
+        current = [other.spec for other in self.jobs.values() if not other.deleting]
+        return restarts_for_peers(job.spec, current, [desired.spec for desired in self.expected])
 
     def released_at_once(self) -> Iterator[Job]:
-        """The jobs that end, and those that are restarted first."""
-        expected = {made.key.wire: made for made in self.expected}
+        """Yield the jobs that are deleted, and the jobs that are restarted first."""
+        expected = {desired.key.wire: desired for desired in self.expected}
         for name, job in self.jobs.items():
             if name not in expected or (name not in self.held and self.restarts(expected[name])):
                 yield job
@@ -54,17 +54,17 @@ def read_change(reader: FleetReader, bundle: Bundle) -> BundleChange:
     expected = expand(bundle.name, bundle.spec, templates)
     jobs = {job.name: job for job in reader.owned(Job, bundle.uid)}
     documents = {
-        made.key.wire: wanted_document(bundle, made.document, jobs.get(made.key.wire), broken=False)
-        for made in expected
+        desired.key.wire: wanted_document(bundle, desired.document, jobs.get(desired.key.wire), broken=False)
+        for desired in expected
     }
     plan = plan_rollout(bundle, expected, documents, BundleView(tuple(jobs.values())), reader.now)
     return BundleChange(expected, jobs, plan.held)
 
 
 def fleet_after(tx: Tx, bundles: Iterable[Bundle], fleet: Fleet, view: FleetView | None = None) -> PlannedFleet:
-    """A copy of the fleet without the claims that these bundles, changed in `tx`, give back before they place.
+    """Return a copy of the fleet without the allocations that these changed bundles release before placement.
 
-    `view` is a copy of the fleet that was taken together with the snapshot of `tx`. By default one is taken now.
+    `view` is a copy of the fleet taken together with the snapshot of `tx`. By default, a new copy is taken.
     """
     reader, view = PlanReader(tx, fleet), fleet.scratch() if view is None else view
     for bundle in bundles:
@@ -87,24 +87,24 @@ def keeps_running(node: str) -> str:
     return f"would keep running on {node} with its old spec until the new one fits"
 
 
-def change_warnings(bundle: Bundle, change: BundleChange, made: Expected) -> Iterator[str]:
-    """How the change disturbs a job that the bundle will still have, or has to wait for it."""
-    job = change.jobs.get(made.key.wire)
+def change_warnings(bundle: Bundle, change: BundleChange, desired: Expected) -> Iterator[str]:
+    """Yield warnings about how the change would disrupt, or wait for, a job that remains in the bundle."""
+    job = change.jobs.get(desired.key.wire)
     if job is None:
         return
-    kept = {expected.key.wire for expected in change.expected}
-    remaining = [other for name, other in change.jobs.items() if name in kept]
+    remaining_names = {expected.key.wire for expected in change.expected}
+    remaining = [other for name, other in change.jobs.items() if name in remaining_names]
     budget = Budget.of(bundle)
     if _loses_last_ready_peer(job, change, remaining, budget):
         entry = f"{bundle.name}/{job.spec.entry}"
-        yield f"is not ready, and the lower count deletes the jobs that are: no job of {entry} will be ready"
-    if job.spec.by_clock or not another_run(job.spec, made.spec, job.status.run_fingerprint):
+        yield f"is not ready, and lowering the count deletes the ready jobs: {entry} will have no ready jobs"
+    if job.spec.by_clock or not another_run(job.spec, desired.spec, job.status.run_fingerprint):
         return
     siblings = [other for other in remaining if other.uid != job.uid]
-    request = Request("update", overlap=made.spec.migration_strategy == "overlap")
+    request = Request("update", overlap=desired.spec.migration_strategy == "overlap")
     match may_disturb(job, siblings, request, budget):
         case Wait(reason="RunningToCompletion"):
-            yield "is running to completion, and would change only after that"
+            yield "is running to completion, and would be updated only after it finishes"
         case Wait(reason="LastReady") as wait:
             yield f"would wait: {explain(wait, 'update')}"
         case _:
@@ -112,11 +112,11 @@ def change_warnings(bundle: Bundle, change: BundleChange, made: Expected) -> Ite
 
 
 def _loses_last_ready_peer(job: Job, change: BundleChange, remaining: list[Job], budget: Budget) -> bool:
-    """Whether the change deletes every ready job of the entry. Only the first remaining job reports it."""
+    """Return True if the change deletes all of the entry's ready jobs. Only the first remaining job reports this."""
     if job is not next(other for other in remaining if is_same_group(job, other)):
         return False
     staying = {other.uid for other in remaining}
     deleted = (other for other in change.jobs.values() if other.uid not in staying and not other.deleting)
     request = Request("deletion", Urgency.OVERRIDE)
-    answers = (may_disturb(other, remaining, request, budget) for other in deleted if is_same_group(job, other))
-    return any(isinstance(answer, Go) and answer.leaves_none_ready for answer in answers)
+    verdicts = (may_disturb(other, remaining, request, budget) for other in deleted if is_same_group(job, other))
+    return any(isinstance(verdict, Go) and verdict.leaves_none_ready for verdict in verdicts)

@@ -1,4 +1,4 @@
-"""Shows what a drain would do with each job of some nodes, without changing anything."""
+"""Previews what a drain would do to each job on a set of nodes, without changing anything."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from rmctl.store.db.transaction import Tx
 
 CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
     "NoFit": "no other node fits",
-    "Pinned": "bound to a drained node",
+    "Pinned": "pinned to a drained node",
     "NoSecret": "a secret is missing",
 }
 """The obstacles that remain after an eviction."""
@@ -35,7 +35,7 @@ CANNOT_RESTART: Mapping[ObstacleReason | None, str] = {
 
 @dataclass(frozen=True)
 class DrainedJobPreview:
-    """`target` is the node to which the job would move; None if it would not move, with the reason."""
+    """`target` is the node that the job would move to. If it is None, `reason` explains why the job would not move."""
 
     node: str
     job: str
@@ -43,7 +43,7 @@ class DrainedJobPreview:
     target: str | None = None
     reason: str = ""
     fits: bool = True
-    """False if the job has to move, and cannot."""
+    """False if the job must move but cannot."""
     warning: str = ""
     obstacle: ObstacleReason | None = None
 
@@ -56,16 +56,21 @@ class _Planned:
 
 
 def preview_drain(tx: Tx, nodes: Sequence[str], spec: DrainSpec, fleet: Fleet) -> Document:
-    """`jobs` are those of all these nodes, planned one after the other as if all of the nodes were closed.
+    """Preview the drain, planning the nodes' jobs one at a time as if all the nodes were cordoned.
 
-    `warnings` name the outages that force would cause, and the reservations and volumes that would stay behind.
+    `warnings` lists the outages that a forced drain would cause, and the reservations and volumes left behind.
     """
     with fleet.planning():
         reader = FleetReader(tx, fleet, 0.0)
         terms = {name: _terms(name, spec, reader) for name in nodes}
-        owners = {name: sorted({c.owner for c in reader.allocations(node=name) if not c.service}) for name in terms}
+        owners = {
+            name: sorted({allocation.owner for allocation in reader.allocations(node=name) if not allocation.service})
+            for name in terms
+        }
         jobs = {name: see_jobs([ref for ref in owners[name] if ref.kind == "job"], (), reader) for name in terms}
-        obstacles = {ref: why for name in terms for ref, why in find_obstacles(jobs[name], terms[name]).items()}
+        obstacles = {
+            ref: obstacle for name in terms for ref, obstacle in find_obstacles(jobs[name], terms[name]).items()
+        }
         moving = [
             seen.job
             for name in terms
@@ -107,13 +112,13 @@ def _reservation_warnings(node: str, owners: Sequence[Ref], reader: FleetReader)
 
 
 def _volume_warnings(terms: Terms, owners: Sequence[Ref], reader: FleetReader) -> Iterator[str]:
-    """A running job's volumes are an obstacle. Those of a job that is not running would go unnoticed."""
+    """Warn about the volumes of stopped jobs, which would go unnoticed. A running job's volumes block the drain."""
     node = terms.node
     if node is not None and node.spec.provider != "agent" and terms.spec.when_empty == "terminate":
         for job in reader.jobs_with_volumes_on(node.name):
             if job.ref not in owners:
                 lost = f"terminating {node.name} deletes the volumes of {people(job.name)}"
-                yield f"{lost}; --keep-node keeps the instance"
+                yield f"{lost}; use --keep-node to keep the instance"
 
 
 def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacle | None) -> DrainedJobPreview:
@@ -138,30 +143,30 @@ def _preview(seen: JobSeen, terms: Terms, place: Place | None, obstacle: Obstacl
         )
     move = seen.under_way
     if move is not None and move.status.target_node not in (None, node):
-        return replace(preview, target=move.status.target_node, reason=f"moves already, by {move.ref}")
+        return replace(preview, target=move.status.target_node, reason=f"is already being moved by {move.ref}")
     if seen.job is None or seen.job.deleting:
         return replace(preview, reason="is being deleted")
     if not seen.job.spec.active:
-        return replace(preview, reason="ends: it was stopped with `rmctl stop`, and is not started elsewhere")
-    return replace(preview, reason="does not run, and starts elsewhere")
+        return replace(preview, reason="was stopped with `rmctl stop` and will not be restarted elsewhere")
+    return replace(preview, reason="is not running and will start elsewhere")
 
 
 def _obstacle_warning(seen: JobSeen, terms: Terms, obstacle: Obstacle) -> str:
-    """What the timeout will do to a job that is waiting."""
+    """Return a warning about what will happen to a waiting job when the drain times out."""
     if obstacle.reason == "RunningToCompletion" and terms.forced:
         when = (
             f" if it is still running after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
         )
-        then = "is not repeated" if seen.is_dropped_by_eviction else "starts over"
-        return f"is running to completion: it is evicted{when}, and {then}"
+        then = "will not be rerun" if seen.is_dropped_by_eviction else "will start over"
+        return f"is running to completion: it will be evicted{when}, and {then}"
     opening = terms.opening if obstacle.reason == "OutsideWindow" else None
     if opening is not None and terms.pool is not None and opening > terms.now + terms.timeout_seconds:
-        return f"stays: the drain ends before {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
+        return f"will not move: the drain ends before {rfc3339(opening)}, when pool {terms.pool.name} allows moves"
     return ""
 
 
 def _grace_warning(seen: JobSeen, terms: Terms) -> str:
-    """A job that may need longer to stop than the drain lasts."""
+    """Return a warning if the job's stop grace period is longer than the drain's timeout."""
     grace = 0.0 if seen.job is None else float(seen.job.spec.stop_grace_seconds)
     if grace <= terms.timeout_seconds:
         return ""
@@ -170,7 +175,7 @@ def _grace_warning(seen: JobSeen, terms: Terms) -> str:
 
 
 def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
-    """One warning per cause, which names the entries that a forced drain leaves without a ready job."""
+    """Yield one warning per cause, naming the entries that a forced drain would leave without a ready job."""
     by_uid = {job.seen.job.uid: job for job in planned if job.seen.job is not None}
     entries: dict[str, dict[str, None]] = {}
     for drained in planned:
@@ -182,11 +187,11 @@ def _outage_warnings(planned: Sequence[_Planned]) -> Iterator[str]:
             project = "" if job.project == "default" else f" in project {job.project}"
             entries.setdefault(outage, {})[f"{job.spec.bundle}/{job.spec.entry}{project}"] = None
     for outage, names in entries.items():
-        yield f"no job of {report.named(list(names))} will be {outage}"
+        yield f"no job in {report.named(list(names))} will be {outage}"
 
 
 def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str:
-    """How the job's entry becomes unavailable, as the end of "no job will be …"; empty if it does not."""
+    """Return the end of the warning "no job in … will be", or an empty string if the entry stays available."""
     peers = disruption.peers_of(job, drained.seen.siblings, with_stopped=True)
     serving = [job, *filter(disruption.is_serving, peers)]
     if any(member.uid not in planned for member in serving):
@@ -194,8 +199,8 @@ def _outage(drained: _Planned, job: Job, planned: Mapping[str, _Planned]) -> str
     if all(planned[member.uid].preview.obstacle in CANNOT_RESTART for member in serving):
         return f"running: {CANNOT_RESTART[drained.preview.obstacle]}"
     if peers and not drained.terms.timeout_seconds:
-        return "ready until one has restarted elsewhere"
-    answer = ask(drained.seen, job, drained.terms)
-    if isinstance(answer, disruption.Go) and answer.leaves_none_ready:
-        return "ready while the last ready one moves"
+        return "ready until a job has restarted elsewhere"
+    verdict = ask(drained.seen, job, drained.terms)
+    if isinstance(verdict, disruption.Go) and verdict.leaves_none_ready:
+        return "ready while the last ready job is moving"
     return ""

@@ -1,4 +1,4 @@
-"""Asks the placer outside a pass: why a job waits, what would help, and where the jobs of a bundle would run."""
+"""Runs the placer outside a reconcile, to explain why a job is pending and preview where a bundle would run."""
 
 from __future__ import annotations
 
@@ -45,27 +45,27 @@ from rmctl.store.db.transaction import Tx
 
 SHOWN_TIMES = 3
 PLANNED = "planned"
-"""The identity of an instance that is never launched."""
+"""The placeholder identity for instances that are only previewed, never launched."""
 
 
 @dataclass(frozen=True)
 class Explanation:
-    """`nodes` are pairs of a node and its refusals or verdict. The placer has confirmed every entry of `would_fit`."""
+    """`nodes` pairs each node with its rejections or verdict. The placer has verified every `would_fit` entry."""
 
     sentence: str
     nodes: tuple[tuple[str, str], ...]
     would_fit: tuple[Suggestion, ...]
     command: str | None = None
-    """The first command that `would_fit` names."""
+    """The first command suggested in `would_fit`."""
     rejections: tuple[Rejection, ...] = ()
-    """The refused nodes, each with the first filter that refuses it."""
+    """The rejected nodes, each with the first filter that rejected it."""
 
 
 @dataclass(frozen=True)
 class Preview:
-    """Where one job would run now. `node` is None if it has no place; then `would_fit` lists what would help.
+    """Where a job would run now. If it is unschedulable, `node` is None and `would_fit` lists possible fixes.
 
-    `tree` is the trace as lines of text, if requested.
+    `tree` is the rendered placement trace, if one was requested.
     """
 
     job: str
@@ -73,29 +73,29 @@ class Preview:
     tier: str | None
     sentence: str
     answer: str = "unschedulable"
-    """runs, completed, dropped, restarts, placed, provision, scheduled or unschedulable"""
+    """One of runs, completed, dropped, restarts, placed, provision, scheduled or unschedulable."""
     would_fit: tuple[str, ...] = ()
     tree: str = ""
     missing: tuple[str, ...] = ()
-    """Required capabilities that no node and no instance type of the pool has."""
+    """Required capabilities that none of the pool's nodes or instance types provides."""
     reservation: str | None = None
     """The reservation whose capacity the job would use."""
     drawn: tuple[str, ...] = ()
-    """The equally good nodes from which one is drawn at random, including `node`."""
+    """The equally ranked nodes, including `node`, from which the placer picks at random."""
     machine: str | None = None
-    """The new machine on which it would run, by its name in `PlannedFleet.purchases`."""
+    """The new instance that the job would run on, by its name in the planned fleet."""
     pulls: str = ""
-    """The image that its node has to pull first."""
+    """The image that the node must pull first."""
     times: tuple[float, ...] = ()
-    """The next times of a job by the clock, in unix seconds."""
+    """A cron job's next run times, as Unix times."""
     reloads: tuple[str, ...] = ()
-    """The changed files of a job that goes on running: they are written, and it gets a signal."""
+    """The changed files, if the job would keep running and be signalled to reload them."""
     warnings: tuple[str, ...] = ()
-    """How the change would disturb the running instance, or why it would wait. Each is a sentence about the job."""
+    """How the change would disrupt the running instance, or why it would wait. The job is each warning's subject."""
 
 
 def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explanation | None:
-    """Ask the placer about this job now, as if it had no claims. None if its pool does not exist."""
+    """Run the placer for this job as if it had no allocations. Returns None if its pool does not exist."""
     with fleet.planning():
         reader = FleetReader(tx, fleet, server_started_at)
         pool = reader.by_name(Pool, job.spec.pool)
@@ -104,24 +104,24 @@ def explain(tx: Tx, job: Job, fleet: Fleet, server_started_at: float) -> Explana
         view = fleet.view.copy()
         for allocation in reader.allocations(uid=job.uid):
             view.drop_claim(allocation.id)
-        mates = [
+        specs = [
             Mate(other.ref, other.spec)
             for other in reader.bundle_jobs(job.spec.bundle, job.project)
             if other.uid != job.uid
         ]
-    siblings = tuple(Sibling(mate.ref, mate) for mate in mates)
+    siblings = tuple(Sibling(sibling.ref, sibling) for sibling in specs)
     request = placement_request(job, job.status, JobView(siblings=siblings), view, now=tx.now)
     provisioner = Provisioner(pool, reader.scheduling(), Supply.of(reader, pool.name)).for_job(job, job.status, tx.now)
     policy = provisioner.policy
-    request, done, *_ = provisioner.assign(request, view, PLANNED, full=True)
-    told = trace_of(done, request, view, policy)
-    help_ = would_fit(request, view, policy) if told.outcome == "unschedulable" else ()
-    command = next((suggestion.command for suggestion in help_ if suggestion.command), None)
-    return Explanation(told.sentence, _nodes(told), help_, command, done.rejections)
+    request, result, *_ = provisioner.assign(request, view, PLANNED, full=True)
+    job_trace = trace_of(result, request, view, policy)
+    suggestions = would_fit(request, view, policy) if job_trace.outcome == "unschedulable" else ()
+    command = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
+    return Explanation(job_trace.sentence, _nodes(job_trace), suggestions, command, result.rejections)
 
 
-def _nodes(told: Trace) -> tuple[tuple[str, str], ...]:
-    return tuple((node.node, "; ".join(node.refusals) or node.verdict) for node in told.nodes)
+def _nodes(job_trace: Trace) -> tuple[tuple[str, str], ...]:
+    return tuple((node.node, "; ".join(node.refusals) or node.verdict) for node in job_trace.nodes)
 
 
 def _suggested(suggestion: Suggestion) -> str:
@@ -131,202 +131,229 @@ def _suggested(suggestion: Suggestion) -> str:
 def preview(
     tx: Tx, bundle: Bundle, fleet: Fleet, planned: PlannedFleet, *, traced: bool = False
 ) -> tuple[Preview, ...]:
-    """Place the jobs one after the other on `planned`, which they fill up. Unchanged jobs keep their place.
+    """Place the bundle's jobs on `planned` one at a time, claiming its capacity. Unchanged jobs stay on their nodes.
 
-    `planned` is from `fleet_after`. Jobs that the rollout restarts last keep their claims until the others are placed.
+    `planned` comes from `fleet_after`. Jobs that restart last keep their allocations until the others are placed.
     """
     reader = PlanReader(tx, fleet)
     change = read_change(reader, bundle)
-    active = [made for made in change.expected if _active(change, made)]
-    last = [made for made in active if made.key.wire in change.held]
+    active = [desired for desired in change.expected if _active(change, desired)]
+    last = [desired for desired in active if desired.key.wire in change.held]
     placed = {
-        made.key: _placed(reader, bundle, made, change, planned, traced=traced)
-        for made in active
-        if made.key.wire not in change.held
+        desired.key: _placed(reader, bundle, desired, change, planned, traced=traced)
+        for desired in active
+        if desired.key.wire not in change.held
     }
-    for made in last:
-        release(reader, change.jobs[made.key.wire], planned.view)
-    placed |= {made.key: _placed(reader, bundle, made, change, planned, traced=traced) for made in last}
+    for desired in last:
+        release(reader, change.jobs[desired.key.wire], planned.view)
+    placed |= {desired.key: _placed(reader, bundle, desired, change, planned, traced=traced) for desired in last}
     return tuple(
-        replace(placed[made.key], warnings=(*placed[made.key].warnings, *change_warnings(bundle, change, made)))
-        for made in active
+        replace(
+            placed[desired.key], warnings=(*placed[desired.key].warnings, *change_warnings(bundle, change, desired))
+        )
+        for desired in active
     )
 
 
-def _active(change: BundleChange, made: Expected) -> bool:
-    """Whether the job should run. `rmctl start` and `rmctl stop` keep their effect on an existing job."""
-    if made.spec.schedule is not None and not made.spec.by_clock:
+def _active(change: BundleChange, desired: Expected) -> bool:
+    """Return True if the job should run. An existing job keeps the state set by `rmctl start` or `rmctl stop`."""
+    if desired.spec.schedule is not None and not desired.spec.by_clock:
         return False
-    job = change.jobs.get(made.key.wire)
-    return made.spec.active if job is None else job.spec.active
+    job = change.jobs.get(desired.key.wire)
+    return desired.spec.active if job is None else job.spec.active
 
 
 def _placed(
     reader: FleetReader,
     bundle: Bundle,
-    made: Expected,
+    desired: Expected,
     change: BundleChange,
     planned: PlannedFleet,
     *,
     traced: bool,
 ) -> Preview:
     view = planned.view
-    ref = Ref("job", made.key.wire, bundle.project)
-    name = made.key.people
-    pool = reader.by_name(Pool, made.spec.pool)
+    ref = Ref("job", desired.key.wire, bundle.project)
+    name = desired.key.people
+    pool = reader.by_name(Pool, desired.spec.pool)
     if pool is None:
-        return Preview(name, None, None, missing_pool(made.spec.pool, "bundle"))
-    others = [Mate(Ref("job", o.key.wire, bundle.project), o.spec) for o in change.expected if o.key != made.key]
-    job = change.jobs.get(made.key.wire)
-    changed = change.restarts(made)
+        return Preview(name, None, None, missing_pool(desired.spec.pool, "bundle"))
+    others = [
+        Mate(Ref("job", other.key.wire, bundle.project), other.spec)
+        for other in change.expected
+        if other.key != desired.key
+    ]
+    job = change.jobs.get(desired.key.wire)
+    changed = change.restarts(desired)
     provisioner = _provisioner(pool, None if changed else job, planned, reader)
     policy = provisioner.policy
-    own = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
+    allocated = {claim.id: claim.node for claim in reader.allocations(uid=job.uid)} if job is not None else {}
     if job is not None and changed:
         release(reader, job, view)
     data_node = None if job is None else job.status.data_node
-    request = request_for(ref, made.spec, others, view, now=reader.now, pin=data_node)
-    told = ""
-    if traced:  # the claims that the job has now do not count
-        with view.without(own) as seen:
-            told = tree(trace(request, seen, policy))
-    if made.spec.by_clock:
-        with view.without(own) as seen:
-            return _scheduled(name, made.spec, job, pool, plan(request, seen, policy), now=reader.now, tree=told)
+    request = request_for(ref, desired.spec, others, view, now=reader.now, pin=data_node)
+    trace_text = ""
+    if traced:  # ignore the job's current allocations
+        with view.without(allocated) as reduced_view:
+            trace_text = tree(trace(request, reduced_view, policy))
+    if desired.spec.by_clock:
+        with view.without(allocated) as reduced_view:
+            return _scheduled(
+                name, desired.spec, job, pool, plan(request, reduced_view, policy), now=reader.now, tree=trace_text
+            )
     if job is not None and not changed and job.status.phase == "completed":
-        return Preview(name, None, None, "has completed", "completed", tree=told)
+        return Preview(name, None, None, "has completed", "completed", tree=trace_text)
     if job is not None and not changed and gave_up(bundle, job):
         return Preview(
-            name, None, None, "is given up until it is restarted or its bundle changes", "dropped", tree=told
+            name, None, None, "has failed; restart it or change its bundle to retry", "dropped", tree=trace_text
         )
-    if job is not None and own and not changed:
-        return replace(_unchanged(job, made, change, view, min(own.values())), tree=told)
-    other_image = bool(own and changed and job and made.spec.image and job.spec.image != made.spec.image)
-    home = job.status.node if job is not None and is_serving(job) else None
-    overlaps = home is not None and made.spec.migration_strategy == "overlap" and not made.spec.runs_to_completion
-    may_overlap = overlaps and not made.spec.co_locate_with
-    assignment = _assign_elsewhere(request, view, provisioner, home) if may_overlap and home else None
-    warnings = (stops_first(made.spec),) if overlaps and assignment is None else ()
-    preferred = min(own.values()) if other_image else None
-    _, done, found, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
-    if found is not None and machine is not None:
-        found = found._replace(node=planned.add(pool, machine, reader).name)
-    match found:
-        case Placed(node=chosen, tier=tier, devices=atoms, inside=inside):
-            view.put_claim(claim_for(request, chosen, f"preview/{made.key.wire}", atoms, inside))
+    if job is not None and allocated and not changed:
+        return replace(_unchanged(job, desired, change, view, min(allocated.values())), tree=trace_text)
+    other_image = bool(allocated and changed and job and desired.spec.image and job.spec.image != desired.spec.image)
+    current_node = job.status.node if job is not None and is_serving(job) else None
+    overlaps = (
+        current_node is not None
+        and desired.spec.migration_strategy == "overlap"
+        and not desired.spec.runs_to_completion
+    )
+    may_overlap = overlaps and not desired.spec.co_locate_with
+    assignment = _assign_elsewhere(request, view, provisioner, current_node) if may_overlap and current_node else None
+    warnings = (stops_first(desired.spec),) if overlaps and assignment is None else ()
+    preferred = min(allocated.values()) if other_image else None
+    _, result, placed, machine = assignment or _assign_preferring(request, view, provisioner, preferred)
+    if placed is not None and machine is not None:
+        placed = placed._replace(node=planned.add(pool, machine, reader).name)
+    match placed:
+        case Placed(node=chosen, tier=tier, devices=devices, inside=inside):
+            view.put_claim(claim_for(request, chosen, f"preview/{desired.key.wire}", devices, inside))
             if chosen in planned.purchases:
-                said = planned.purchases[chosen].add(name)
-                return Preview(name, None, tier, said, "provision", tree=told, machine=chosen, warnings=warnings)
-            answer = "restarts" if own else "placed"
+                message = planned.purchases[chosen].add(name)
+                return Preview(
+                    name, None, tier, message, "provision", tree=trace_text, machine=chosen, warnings=warnings
+                )
+            answer = "restarts" if allocated else "placed"
             within = inside.name if inside is not None else None
-            lots = drawn(done, policy.ranking)
-            held = view.node(chosen)
-            image = made.spec.image or ""
-            pulls = image if image and held is not None and short_reference(image) not in held.images else ""
+            candidates = drawn(result, policy.ranking)
+            node_view = view.node(chosen)
+            image = desired.spec.image or ""
+            pulls = image if image and node_view is not None and short_reference(image) not in node_view.images else ""
             return Preview(
                 name,
                 chosen,
                 tier,
-                sentence(done),
+                sentence(result),
                 answer,
-                tree=told,
+                tree=trace_text,
                 reservation=within,
-                drawn=lots,
+                drawn=candidates,
                 pulls=pulls,
                 warnings=warnings,
             )
         case _:
-            said, help_, missing = _advice(request, policy, planned, is_new=job is None)
-            warnings = () if home is None or made.spec.runs_to_completion else (keeps_running(home),)
+            message, suggestions, missing = _advice(request, policy, planned, is_new=job is None)
+            warnings = () if current_node is None or desired.spec.runs_to_completion else (keeps_running(current_node),)
             return Preview(
-                name, None, None, sentence(done) + said, would_fit=help_, tree=told, missing=missing, warnings=warnings
+                name,
+                None,
+                None,
+                sentence(result) + message,
+                would_fit=suggestions,
+                tree=trace_text,
+                missing=missing,
+                warnings=warnings,
             )
 
 
 def _provisioner(pool: Pool, job: Job | None, planned: PlannedFleet, reader: FleetReader) -> Provisioner:
-    """`job` is None for a new or changed job, which has no history."""
+    """Return the provisioner. `job` is None for a new or changed job, whose launch history does not apply."""
     provisioner = Provisioner(pool, reader.scheduling(), planned.supply(pool.name, reader))
     return provisioner if job is None else provisioner.for_job(job, job.status, reader.now)
 
 
-def _unchanged(job: Job, made: Expected, change: BundleChange, view: FleetView, current: str) -> Preview:
-    """A job that stays on its `current` node."""
-    name, node = made.key.people, view.node(current)
+def _unchanged(job: Job, desired: Expected, change: BundleChange, view: FleetView, current: str) -> Preview:
+    """Return the preview for a job that stays on its `current` node."""
+    name, node = desired.key.people, view.node(current)
     tier = node.tier if node else None
     if change.restarts_in_place(job):
         return Preview(name, current, tier, "the addresses that it uses would change", "restarts")
-    files = changed_files(job.spec, made.spec)
-    said = f"would reload ({made.spec.reload_signal}): {', '.join(files)}" if files else f"runs on {current}"
-    return Preview(name, current, tier, said, "runs", reloads=files)
+    files = changed_files(job.spec, desired.spec)
+    message = (
+        f"would reload ({desired.spec.reload_signal}): {', '.join(files)}" if files else f"is running on {current}"
+    )
+    return Preview(name, current, tier, message, "runs", reloads=files)
 
 
-def _assign_elsewhere(request: Request, view: FleetView, provisioner: Provisioner, home: str) -> Assignment | None:
-    """For an instance that overlaps with the old one; None if no other node fits."""
-    elsewhere = replace(request, excluded={**request.excluded, home: "it runs the old instance"})
+def _assign_elsewhere(
+    request: Request, view: FleetView, provisioner: Provisioner, current_node: str
+) -> Assignment | None:
+    """Find another node for an instance that overlaps with the old one. Returns None if no other node fits."""
+    elsewhere = replace(request, excluded={**request.excluded, current_node: "it is running the old instance"})
     assignment = provisioner.assign(elsewhere, view, PLANNED, full=True)
     return None if assignment.placed is None else assignment
 
 
 def _assign_preferring(request: Request, view: FleetView, provisioner: Provisioner, node: str | None) -> Assignment:
     if node is not None:
-        there = provisioner.assign(replace(request, pin=request.pin or node), view, PLANNED, full=True)
-        if there.placed is not None:
-            return there
+        preferred = provisioner.assign(replace(request, pin=request.pin or node), view, PLANNED, full=True)
+        if preferred.placed is not None:
+            return preferred
     return provisioner.assign(request, view, PLANNED, full=True)
 
 
 def _advice(request: Request, policy: PoolPolicy, planned: PlannedFleet, *, is_new: bool) -> Advice:
-    """For an unschedulable job: the rest of its sentence, what would help, and the missing capabilities.
+    """Return the message suffix, suggested fixes and missing capabilities for an unschedulable job.
 
-    Finding it takes several trial placements, so new jobs that differ only in their names share the result.
+    This takes several trial placements, so the result is shared between new jobs that differ only in name.
     """
     view = planned.view
     is_anonymous = is_new and not policy.plugins and not view.held_for(request.holders)
     members, peers = request.members | {request.owner}, request.peers | {request.owner}
     nameless = replace(request, owner="", job="", holders=frozenset(), members=members, peers=peers)
-    question = (nameless, policy) if is_anonymous else None
-    if question is not None and planned.advice is not None and planned.advice[:2] == (view.revision, question):
+    cache_key = (nameless, policy) if is_anonymous else None
+    if cache_key is not None and planned.advice is not None and planned.advice[:2] == (view.revision, cache_key):
         return planned.advice[2]
-    help_ = tuple(map(_suggested, would_fit(request, view, policy)))
-    said = own_ports(request, view) + own_reservations(request, view, policy) + no_machines(request, view, policy)
-    planned.advice = (view.revision, question, (said, help_, _missing(request, view, policy)))
+    suggestions = tuple(map(_suggested, would_fit(request, view, policy)))
+    suffix = own_ports(request, view) + own_reservations(request, view, policy) + no_machines(request, view, policy)
+    planned.advice = (view.revision, cache_key, (suffix, suggestions, _missing(request, view, policy)))
     return planned.advice[2]
 
 
-def _scheduled(name: str, spec: JobSpec, job: Job | None, pool: Pool, found: Plan, *, now: float, tree: str) -> Preview:
-    """The next times of a job by the clock, and whether it would have a place now. It takes up no capacity until then.
+def _scheduled(
+    name: str, spec: JobSpec, job: Job | None, pool: Pool, result: Plan, *, now: float, tree: str
+) -> Preview:
+    """Preview a cron job's next run times and whether it would fit now. It uses no capacity until it runs.
 
-    `node` is set if it would: older clients take a job without a node for one that cannot be placed.
+    `node` is set if the job fits, because older clients treat a job without a node as unschedulable.
     """
     schedule, after, times = spec.schedule, max(now, spec.start_date_time or 0.0), []
     assert schedule is not None
     for _ in range(SHOWN_TIMES):
         after = next_time(schedule.cron, schedule.time_zone, after)
         times.append(after)
-    goes = job is not None and job.status.schedule is not None and job.status.schedule.run is not None
-    if job is not None and goes and another_run(job.spec, spec):
-        when = f"changes from the next run on ({near(times[0], now, schedule.time_zone)})"
+    is_running = job is not None and job.status.schedule is not None and job.status.schedule.run is not None
+    if job is not None and is_running and another_run(job.spec, spec):
+        when = f"changes at the next run ({near(times[0], now, schedule.time_zone)})"
     else:
         when = f"runs at {listed(times, schedule.time_zone)}"
-    shown = Preview(name, None, None, f"{when}; has no place now: {sentence(found)}", tree=tree, times=tuple(times))
-    match found.answer:
+    base = Preview(name, None, None, f"{when}; would not fit now: {sentence(result)}", tree=tree, times=tuple(times))
+    match result.answer:
         case Placed(node=node, tier=tier):
-            words = f"{when}; would fit on {node} now"
-            return replace(shown, node=node, tier=tier, sentence=words, answer="scheduled")
+            message = f"{when}; would fit on {node} now"
+            return replace(base, node=node, tier=tier, sentence=message, answer="scheduled")
         case Provision(tier=tier):
-            words = f"{when}; would get a new machine now{_too_late(schedule, pool, tier)}"
-            return replace(shown, tier=tier, sentence=words, answer="scheduled")
+            message = f"{when}; would need a new instance now{_too_late(schedule, pool, tier)}"
+            return replace(base, tier=tier, sentence=message, answer="scheduled")
         case _:
-            return shown
+            return base
 
 
 def _too_late(schedule: Schedule, pool: Pool, name: str) -> str:
-    """A warning if a machine may come after the run was given up; empty otherwise."""
+    """Return a warning if an instance could take longer to launch than the run may wait, or an empty string."""
     tier = pool.spec.tier(name)
     if tier is None or schedule.start_within_seconds >= tier.provision_timeout_seconds:
         return ""
     longest = format_duration(tier.provision_timeout_seconds)
-    return f"; that may take {longest}, but startWithinSeconds is {schedule.start_within_seconds:g}"
+    return f"; launching may take {longest}, but startWithinSeconds is {schedule.start_within_seconds:g}"
 
 
 def _missing(request: Request, view: FleetView, policy: PoolPolicy) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The machines that a plan would buy, and what they would cost."""
+"""The instances that a plan would launch, and their cost."""
 
 from __future__ import annotations
 
@@ -22,38 +22,38 @@ class Purchase:
     jobs: list[str] = field(default_factory=list)
 
     def add(self, job: str) -> str:
-        """Let a job run on the machine. Returns the machine in words."""
+        """Assign a job to the instance, and return a description of the instance."""
         self.jobs.append(job)
         return f"a new {self.machine.spec['instanceType']} in tier {self.machine.tier}"
 
 
 @dataclass
 class Budget:
-    """What the machines of a pool cost per hour already, and the most that they may cost."""
+    """The current hourly cost of a pool's instances, and the pool's spending limit."""
 
     spent: float
     unpriced: int
-    """The number of its machines whose price is not known."""
+    """The number of instances whose price is unknown."""
     ceiling: float | None
 
 
 @dataclass
 class PlannedFleet:
-    """A copy of the fleet on which the jobs of one plan claim capacity one after the other.
+    """A copy of the fleet on which a plan's jobs claim capacity one at a time.
 
-    A machine that would be bought for a job is a node of `view` from then on, so that later jobs can share it.
+    Each instance that would be launched is added to `view` as a node, so that later jobs can share it.
     """
 
     view: FleetView
     purchases: dict[str, Purchase] = field(default_factory=dict)
-    """By the name of the node, which no real node can have."""
+    """Keyed by a placeholder name that no real node can have."""
     budgets: dict[str, Budget] = field(default_factory=dict)
-    """Of the pools that would buy machines."""
+    """The budgets of the pools that would launch instances."""
     advice: tuple[int, object, Advice] | None = None
-    """The advice for the last unschedulable job, after the revision of `view` and the request that it holds for."""
+    """The cached advice for the last unschedulable job, preceded by the view revision and request that it is for."""
 
     def add(self, pool: Pool, machine: NewMachine, reader: FleetReader) -> NodeView:
-        """Add a machine under a new name. Returns its node."""
+        """Add an instance under a new placeholder name, and return its node."""
         name = f"new machine {len(self.purchases) + 1}"
         tier = pool.spec.tier(machine.tier)
         self.purchases[name] = Purchase(replace(machine, node=name), "" if tier is None else tier.launch_mode)
@@ -65,29 +65,33 @@ class PlannedFleet:
         return node
 
     def supply(self, pool: str, reader: FleetReader) -> Supply:
-        """The pool's supply after the launches planned so far."""
+        """Return the pool's supply after the launches planned so far."""
         supply = Supply.of(reader, pool)
         return replace(supply, spent=supply.spent + self.price(pool))
 
     def price(self, pool: str) -> float:
-        """The price per hour of the machines that the pool would buy, as far as it is known."""
-        return sum(one.machine.price or 0.0 for one in self.purchases.values() if one.machine.pool == pool)
+        """Return the total hourly price of the pool's planned launches. Unknown prices count as 0."""
+        return sum(launch.machine.price or 0.0 for launch in self.purchases.values() if launch.machine.pool == pool)
 
     def machines(self) -> list[Document]:
-        """The machines in the order in which they would be bought."""
+        """Return the planned instances in launch order."""
         return [
             {
                 "name": name,
-                **{key: value for key, value in one.machine.spec.items() if value and key not in ("spare", "instance")},
-                "launchMode": one.launch_mode,
-                "pricePerHour": one.machine.price,
-                "jobs": one.jobs,
+                **{
+                    key: value
+                    for key, value in launch.machine.spec.items()
+                    if value and key not in ("spare", "instance")
+                },
+                "launchMode": launch.launch_mode,
+                "pricePerHour": launch.machine.price,
+                "jobs": launch.jobs,
             }
-            for name, one in self.purchases.items()
+            for name, launch in self.purchases.items()
         ]
 
     def spend(self) -> list[Document]:
-        """For each pool that would buy machines: its price per hour now, then, and at most."""
+        """Return the current cost, planned cost and limit per hour for each pool that would launch instances."""
         return [
             {
                 "pool": pool,
