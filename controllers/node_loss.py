@@ -12,7 +12,7 @@ from rmctl.resources.kinds.pool import Brake
 from rmctl.resources.records.effect import EffectRecord
 
 RECENT_SECONDS = 600.0
-"""A lost node counts towards a mass failure for this long after it was declared lost."""
+"""How long a node counts towards a mass failure after it is declared lost."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""All built-in controllers, and the table of what they watch."""
+"""The built-in controllers and their watch table."""
 
 from __future__ import annotations
 

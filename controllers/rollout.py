@@ -1,8 +1,8 @@
 """Decides which jobs of a bundle or node service receive a new version next.
 
-A rollout only hands out specs. Each job then asks `disruption.may_disturb` before it stops or reloads its instance.
+A rollout only assigns specs. Each job then checks the disruption policy before it stops or reloads its instance.
 
-A *group* is the jobs of one entry, or all jobs of a node service. A job has *passed* once it has been ready with its
+A *group* is the jobs from one entry, or all jobs of a node service. A job has *passed* once it has been ready with its
 group's version for `minReadySeconds`.
 """
 
@@ -25,23 +25,23 @@ from rmctl.resources.kinds.rollout import (
 from rmctl.resources.values import changed
 
 State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
-"""`missing`: not created yet. `outdated`: has not received the version. The others have received it; `busy` and
-`lastReady` are waiting for a permit to apply it."""
+"""`missing`: not created yet. `outdated`: has not received the version. Jobs in the other states have received it;
+`busy` and `lastReady` jobs are waiting for a permit to apply it."""
 
 
 @dataclass(frozen=True)
 class Failure:
-    """The latest crash of a job. `at` identifies it; it is never compared with the server's clock."""
+    """A job's latest crash. `at` only identifies the crash, and is never compared with the server's clock."""
 
     at: float
     message: str
     excused: bool = False
-    """The version is not to blame: an older instance crashed, or a job that it refers to is being disturbed."""
+    """True if the new version is not at fault: an older instance crashed, or a referenced job is being disrupted."""
 
 
 @dataclass(frozen=True)
 class Member:
-    """A job as a rollout sees it. `label` is its name in messages."""
+    """The rollout's view of a job. `label` is its display name."""
 
     name: str
     label: str
@@ -49,15 +49,15 @@ class Member:
     state: State
     backup: bool = False
     serving: bool = False
-    """It has a ready instance, of whichever version."""
+    """True if the job has a ready instance of any version."""
     exempt: bool = False
-    """It is never waited for: it runs to completion, is stopped, or its node is lost."""
+    """True if the rollout never waits for the job: it runs to completion, is stopped, or its node is lost."""
     ready_since: float = 0.0
     failure: Failure | None = None
     stuck: str = ""
-    """Why it cannot become ready until somebody intervenes."""
+    """The reason why the job cannot become ready without operator intervention."""
     detail: str = ""
-    """Why it is not ready."""
+    """The reason why the job is not ready."""
 
 
 @dataclass(frozen=True)
@@ -68,14 +68,14 @@ class Policy:
     timeout_seconds: float | None = None
     all_at_once: bool = False
     skips_down: bool = False
-    """Do not wait for new jobs, nor for those that were down on the last good version: their nodes may be at fault."""
+    """Do not wait for new jobs, or for jobs that were down on the last good version: their nodes may be at fault."""
     watches_new_groups: bool = True
-    """Creating a group is a rollout too."""
+    """Treat the creation of a group as a rollout."""
 
 
 @dataclass(frozen=True)
 class Version:
-    """The digest of each group's version, and `target`, which covers them all."""
+    """The version digest of each group, and `target`, a digest that covers all groups."""
 
     target: str
     groups: Mapping[str, str]
@@ -89,16 +89,16 @@ class Batch:
     release: tuple[str, ...] = ()
     held: frozenset[str] = frozenset()
     waiting_for: Member | None = None
-    """The first job that is not ready, or else the first that has not passed."""
+    """The first job that is not ready or, if all are ready, the first that has not passed."""
     next_check: float | None = None
     canaries: tuple[str, ...] = ()
-    """During a pause, the labels of the jobs that have the version."""
+    """During a canary pause, the labels of the jobs that have the new version."""
 
 
 def next_batch(
     members: Sequence[Member], version: Version, policy: Policy, previous: RolloutProgress, now: float
 ) -> Batch:
-    """Outdated jobs are released in the order of `members`, after those that an earlier version left unproven."""
+    """Compute the next batch. Jobs left unproven by an earlier version go first, then the rest in `members` order."""
     rollout = _Rollout.resume(members, version, policy, previous, now)
     halt = rollout.find_halt()
     release = [] if halt is not None else [member.name for member in rollout.choose()]
@@ -106,7 +106,7 @@ def next_batch(
 
 
 def promoted(progress: RolloutProgress) -> RolloutProgress:
-    """Skip the canary pause, and resume after a halt without the jobs that the rollout is stuck on."""
+    """Skip the canary pause, and resume a halted rollout by ignoring the jobs that it is stuck on."""
     halt = progress.halt
     stuck = () if halt is None else (halt.job, *(job.name for job in progress.awaited))
     ignored = tuple(dict.fromkeys((*progress.ignored, *filter(None, stuck))))
@@ -136,12 +136,16 @@ class _Rollout:
         progress = _retargeted(previous, version, members, groups) if is_new else previous
         ignored = {m.name for m in members if m.group in groups and m.state != "outdated"} & set(previous.ignored)
         for name, digest in version.groups.items():
-            own = [member for member in members if member.group == name]
-            created = is_new and policy.watches_new_groups and all(member.state == "missing" for member in own)
-            modified = any(member.state == "outdated" or member.name in suspects for member in own)
-            if name in groups or not own or not (created or modified):
+            group_members = [member for member in members if member.group == name]
+            created = (
+                is_new and policy.watches_new_groups and all(member.state == "missing" for member in group_members)
+            )
+            modified = any(member.state == "outdated" or member.name in suspects for member in group_members)
+            if name in groups or not group_members or not (created or modified):
                 continue
-            current = [member for member in own if member.state not in ("missing", "outdated") and not member.exempt]
+            current = [
+                member for member in group_members if member.state not in ("missing", "outdated") and not member.exempt
+            ]
             if policy.skips_down:
                 ignored |= {member.name for member in current if not member.serving} - suspects
             groups[name] = GroupProgress(version=digest, unchanged=sum(m.name not in ignored for m in current))
@@ -159,7 +163,7 @@ class _Rollout:
         return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused)
 
     def find_halt(self) -> Halt | None:
-        """A crash halts the rollout for good; a stuck or late job only until it is ready."""
+        """Return the reason to halt, if any. A crash is permanent; a stuck or late job halts only until it is ready."""
         if self.progress.halt is not None and self.progress.halt.reason == "Failed":
             return self.progress.halt
         for member in self.watched():
@@ -180,16 +184,23 @@ class _Rollout:
         outdated = sorted(self.outdated(), key=lambda member: (not member.backup, member.name not in self.suspects))
         yield from (member for member in outdated if member.exempt)
         for group in self.groups:
-            own = [member for member in watched if member.group == group]
+            group_members = [member for member in watched if member.group == group]
             waiting = [member for member in outdated if member.group == group and not member.exempt]
-            down = [member for member in waiting if not member.serving] if self.releases_down(group, own) else []
+            down = (
+                [member for member in waiting if not member.serving] if self.releases_down(group, group_members) else []
+            )
             serving = [member for member in waiting if member.serving and (member.backup or backup_is_ready)]
             yield from down
-            yield from serving[: self.free_slots(group, own, sum(not self.is_skipped(member) for member in down))]
+            yield from serving[
+                : self.free_slots(group, group_members, sum(not self.is_skipped(member) for member in down))
+            ]
 
     def releases_down(self, group: str, watched: Sequence[Member]) -> bool:
-        """A job that is down has nothing to lose, but it can restart with its old version while the new one is in
-        doubt. It is never held while a changed job needs a ready peer: the old version may be the reason it is down."""
+        """Return True if the group's down jobs should receive the new version now.
+
+        Updating a down job costs no availability, but while the new version is in doubt, it may recover on the old
+        one. It is never held back while an updated job needs a ready peer, since the old version may be the cause.
+        """
         states = {member.state for member in watched}
         if "lastReady" in states:
             return True
@@ -197,7 +208,7 @@ class _Rollout:
         return self.canaries_left(group, watched) != 0 and (self.policy.all_at_once or not in_doubt)
 
     def is_on_trial(self, group: str, watched: Sequence[Member]) -> bool:
-        """Whether the group's first batch has been released, and has yet to stay ready for `minReadySeconds`."""
+        """Return True if the group's first batch has been released but has not yet been ready for `minReadySeconds`."""
         has_begun = self.policy.min_ready_seconds > 0 and self.changed_count(group, watched) > 0
         return has_begun and not self.is_proven(group, watched)
 
@@ -251,7 +262,7 @@ class _Rollout:
         return Batch(progress, release, held, waiting_for, min(checks, default=None), canaries)
 
     def awaited(self, unproven: Iterable[Member]) -> tuple[AwaitedJob, ...]:
-        """A job's timeout starts when the wait for it begins, and starts over after a wait for a permit.
+        """Return the awaited jobs. A job's timeout starts with the wait, and restarts after waiting for a permit.
 
         An outdated suspect stays listed until it is released, so that it is not mistaken for a broken node.
         """
@@ -273,7 +284,7 @@ class _Rollout:
         return [member for member in self.members if member.state == "outdated"]
 
     def watched(self) -> list[Member]:
-        """The jobs that show whether the version works. If all were skipped, they do so until one has passed."""
+        """Return the jobs that validate the version. If all were skipped, they are watched until one has passed."""
         current = [m for m in self.members if m.group in self.groups and m.state != "outdated" and not m.exempt]
         watched = [member for member in current if member.name not in self.ignored]
         if watched or self.progress.promoted or self.outdated() or any(map(self.has_passed, current)):
@@ -281,7 +292,7 @@ class _Rollout:
         return current
 
     def unready(self) -> list[Member]:
-        """The watched jobs that are not ready, and the backup jobs that a ready primary job is waiting for."""
+        """Return the watched jobs that are not ready, and any backup jobs that a ready primary is waiting for."""
         unready = [member for member in self.watched() if member.state != "ready"]
         if any(member.serving and not member.backup for member in self.outdated()):
             unready += [member for member in self.lagging_backups() if member.group not in self.groups]
@@ -302,12 +313,12 @@ class _Rollout:
         return max(len(watched) - self.groups[group].unchanged, 0)
 
     def is_proven(self, group: str, watched: Sequence[Member]) -> bool:
-        """Whether the group's first batch has passed."""
+        """Return True if the group's first batch has passed."""
         passed = self.changed_count(group, watched) > 0 and all(map(self.has_passed, watched))
         return self.groups[group].proven or passed
 
     def canaries_left(self, group: str, watched: Sequence[Member]) -> int | None:
-        """None if there is no pause ahead."""
+        """Return the number of canaries still to be released, or None if the rollout will not pause."""
         if not self.policy.canary or self.progress.promoted:
             return None
         return max(self.policy.canary - self.changed_count(group, watched), 0)
@@ -316,7 +327,7 @@ class _Rollout:
 def _retargeted(
     previous: RolloutProgress, version: Version, members: Sequence[Member], unchanged: Mapping[str, GroupProgress]
 ) -> RolloutProgress:
-    """The progress of a new rollout. Changing one group does not release the version that has crashed in another."""
+    """Start progress for a new target. Changing one group does not release a version that crashed in another."""
     halt = previous.halt
     failed = next((member.group for member in members if halt is not None and member.name == halt.job), None)
     protects = failed in unchanged and any(member.group == failed and member.state == "outdated" for member in members)

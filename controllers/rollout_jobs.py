@@ -1,4 +1,4 @@
-"""Translates jobs and `update` settings into the inputs of `rollout.next_batch`, and its result into words."""
+"""Converts jobs and `update` settings into inputs for `rollout.next_batch`, and describes its result."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_NAMED = 3
 
 
 def spec_version(spec: JobSpec) -> str:
-    """Equal for two specs if changing one into the other neither restarts the instance nor reloads its files."""
+    """Return a fingerprint that changes whenever a spec change restarts the instance or reloads its files."""
     run = run_fingerprint(spec)
     if spec.reload_signal is None or not spec.files:
         return run
@@ -30,7 +30,7 @@ def spec_version(spec: JobSpec) -> str:
 
 
 def policy_of(owner: Bundle | NodeService, change: Change, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
-    """`specs` are the current and the wanted spec of each outdated job. An undo or a mere restart has no canary."""
+    """`specs` pairs each outdated job's current and desired spec. Undos and plain restarts skip the canary."""
     update = owner.spec.update
     default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
     has_canary = update.canary > 0 and not change.undo and not all(_is_restart(*pair) for pair in specs)
@@ -45,13 +45,13 @@ def policy_of(owner: Bundle | NodeService, change: Change, specs: Iterable[tuple
     )
 
 
-def _is_restart(current: JobSpec, wanted: JobSpec) -> bool:
-    restarted = current.model_copy(update={"restarted_at": wanted.restarted_at})
-    return current.restarted_at != wanted.restarted_at and spec_version(restarted) == spec_version(wanted)
+def _is_restart(current: JobSpec, desired: JobSpec) -> bool:
+    restarted = current.model_copy(update={"restarted_at": desired.restarted_at})
+    return current.restarted_at != desired.restarted_at and spec_version(restarted) == spec_version(desired)
 
 
 def is_exempt(spec: JobSpec) -> bool:
-    """Whether the job is not meant to have a ready instance."""
+    """Return True if the job is not expected to have a ready instance."""
     return spec.runs_to_completion or spec.schedule is not None or not spec.active
 
 
@@ -103,18 +103,18 @@ def _stuck(job: Job) -> str:
 
 
 def _describe_exit(last: LastExit) -> str:
-    """`exit 3 after 25ms`"""
+    """Describe an exit, for example `exit 3 after 25ms`."""
     if last.cause != "exited" or (last.code is None and last.signal is None):
         return last.reason or "failed"
     return f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
 
 
 def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> str:
-    """What a rollout that has not halted is waiting for. Empty while its jobs are simply starting."""
+    """Describe what an active rollout is waiting for. Returns an empty string while its jobs are just starting."""
     member = batch.waiting_for
     if batch.progress.is_paused:
         names = ", ".join(batch.canaries[:MAX_NAMED]) + (", …" if len(batch.canaries) > MAX_NAMED else "")
-        return f"paused after the canary{names and f' on {names}'}: `rmctl promote {owner.ref}` continues"
+        return f"paused after the canary{names and f' on {names}'}: run `rmctl promote {owner.ref}` to continue"
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
     if member.state == "ready":
@@ -123,8 +123,8 @@ def describe_wait(batch: Batch, policy: Policy, owner: Bundle | NodeService) -> 
 
 
 def describe_halt(problem: str, owner: Bundle | NodeService, *, has_held_jobs: bool) -> str:
-    """The message of the `Stalled` condition."""
-    undo = f"go back with `rmctl undo {owner.ref}`"
+    """Return the message for the `Stalled` condition."""
+    undo = f"roll back with `rmctl undo {owner.ref}`"
     if not has_held_jobs:
         return f"{problem}. Apply a fix, or {undo}"
     return f"{problem}. Apply a fix, {undo}, or continue anyway with `rmctl promote {owner.ref}`"

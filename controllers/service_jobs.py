@@ -1,4 +1,4 @@
-"""Which nodes a node service selects, and the job that each of them gets."""
+"""Selects the nodes for a node service, and builds the job for each of them."""
 
 from __future__ import annotations
 
@@ -17,51 +17,51 @@ from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.validation import FieldError, Invalid
 
 ENTRY, FIELD = "spec.jobs[0]", "spec.job"
-"""The only entry of a bundle with this job, and the same in a node service."""
+"""The field path of the job in the equivalent bundle, and in the node service."""
 
 
 def template_name(name: str, spec: NodeServiceSpec) -> str:
-    """The template that the service would read, whether it exists or not."""
+    """Return the name of the service's template, which may not exist."""
     return spec.job.template or name
 
 
 def expand_service(name: str, spec: NodeServiceSpec, templates: Mapping[str, TemplateSpec]) -> Expected:
-    """The job of a service, without a node. Raises Invalid with every problem."""
+    """Return the service's job, not yet bound to a node. Raises Invalid with all errors."""
     try:
-        (made,) = expand(name, bundle_of(name, spec), templates)
+        (job,) = expand(name, bundle_of(name, spec), templates)
     except Invalid as invalid:
         raise Invalid([in_service(error) for error in invalid.errors]) from None
-    if made.spec.requirements.on_runtime_failure == "drop":
+    if job.spec.requirements.on_runtime_failure == "drop":
         raise Invalid([FieldError(f"{FIELD}.requirements.onRuntimeFailure", NEVER_DROPPED)])
-    return made
+    return job
 
 
 def bundle_of(name: str, spec: NodeServiceSpec) -> BundleSpec:
-    """A bundle with the same job, to which the same rules apply."""
-    given = spec.job.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
-    entry = service_entry(name, given)
+    """Return an equivalent single-job bundle, so that the same validation rules apply."""
+    fields = spec.job.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
+    entry = service_entry(name, fields)
     restarted = {} if spec.restarted_at is None else {"restartedAt": rfc3339(spec.restarted_at)}
     return BundleSpec.model_validate({"pool": spec.pool or DEFAULT_POOL, "jobs": [entry], **restarted})
 
 
 def in_service(error: FieldError) -> FieldError:
-    """An error of the bundle, with the field of the service."""
+    """Rewrite the field paths in a bundle error so that they refer to the node service."""
     path = FIELD + error.path.removeprefix(ENTRY) if error.path.startswith(ENTRY) else error.path
     return replace(error, path=path, message=error.message.replace(ENTRY, FIELD), hint=error.hint.replace(ENTRY, FIELD))
 
 
-def document_on(made: Expected, node: str, pool: str, generation: int) -> Document:
-    """The spec of the job on one node."""
+def document_on(job: Expected, node: str, pool: str, generation: int) -> Document:
+    """Return the job's spec for one node."""
     bound = {"jobName": node, "node": node, "pool": pool, "nodeService": True}
-    return {**made.document, **bound, "historyGeneration": generation}
+    return {**job.document, **bound, "historyGeneration": generation}
 
 
 def selects(spec: NodeServiceSpec, node: Node, pool: Pool | None) -> bool:
-    """Whether the service is meant for the node. One without a tier belongs to the fixed tier of its pool."""
+    """Return True if the service selects the node. A node without a tier belongs to its pool's fixed tier."""
     fixed = None if pool is None else pool.spec.fixed_tier
     return spec.selects(node.spec.pool, node.spec.tier or ("" if fixed is None else fixed.name), node.labels)
 
 
 def is_there(node: NodeStatus) -> bool:
-    """Whether the agent of the node has connected, and may still be heard."""
+    """Return True if the node's agent has connected, and the node has not been terminated or written off."""
     return node.terminate is None and not node.given_up and node.phase in ("running", "silent", "lost")

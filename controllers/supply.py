@@ -1,4 +1,4 @@
-"""What the elastic tiers of a pool can launch right now: instance types, their locations, and the budget."""
+"""The current launch options for a pool's elastic tiers: instance types, locations and budget."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ class SupplyReader(Protocol):
 
 @dataclass(frozen=True)
 class Supply:
-    """A place is a subnet or a zone; "" leaves the choice to the provider."""
+    """A pool's launch options. A place is a subnet or a zone; "" lets the provider choose."""
 
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
-    """By tier name."""
+    """Keyed by tier name."""
     sold_out: Sequence[SoldOut] = ()
     spent: float = 0.0
-    """The hourly price of the pool's instances."""
+    """The total hourly price of the pool's instances."""
 
     @classmethod
     def of(cls, reader: SupplyReader, pool: str) -> Supply:
@@ -40,26 +40,26 @@ class Supply:
         return self.catalogs.get(tier.name, NO_CATALOG)
 
     def obstacle(self, tier: Tier) -> str:
-        """Why the tier cannot launch any instance, or ""."""
+        """Return the reason why the tier cannot launch any instances, or an empty string."""
         return NO_MACHINE if tier.lacks_machine else obstacle_of(tier, self.catalog(tier))
 
     def shapes(self, tier: Tier) -> tuple[InstanceShape, ...]:
-        """The tier's instance types, in the order in which they are tried."""
+        """Return the tier's instance types in launch order."""
         return shapes_of(tier, self.catalog(tier))
 
     def shape(self, tier: Tier, instance_type: str) -> InstanceShape | None:
         return next((shape for shape in self.shapes(tier) if shape.instance_type == instance_type), None)
 
     def zone_of(self, tier: Tier, place: str) -> str:
-        """The zone of a place, or "" if it is unknown."""
+        """Return the zone of a subnet or zone name, or an empty string if it is unknown."""
         return self.catalog(tier).subnet_zones.get(place, "") if place in tier.subnet_places else place
 
     def zones(self, tier: Tier, places: Sequence[str]) -> tuple[str, ...]:
-        """The known zones of these places."""
+        """Return the known zones for these locations."""
         return tuple(dict.fromkeys(zone for place in places if (zone := self.zone_of(tier, place))))
 
     def open_places(self, tier: Tier, instance_type: str) -> tuple[str, ...]:
-        """The places that offer this type and are not being avoided after a failed launch."""
+        """Return the locations that offer this type and are not in backoff after a failed launch."""
         avoided = {entry.place for entry in self.backoffs(tier, instance_type)}
         if "" in avoided or (avoided and tier.places == ("",)):
             return ()
@@ -72,7 +72,7 @@ class Supply:
         )
 
     def backoffs(self, tier: Tier, instance_type: str) -> tuple[SoldOut, ...]:
-        """The entries that concern this type, including those for the whole tier."""
+        """Return the backoffs that apply to this type, including tier-wide backoffs."""
         return tuple(
             entry for entry in self.sold_out if entry.tier == tier.name and entry.instance_type in ("", instance_type)
         )

@@ -1,4 +1,4 @@
-"""How far the bundles and node services that use a template are with its current generation."""
+"""Tracks the rollout of a template's current generation across the bundles and node services that use it."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ def stage_of(user: Bundle | NodeService, template: Template) -> Stage:
 def templates_to_wake(
     user: Bundle | NodeService, status: BundleStatus | NodeServiceStatus, templates: Iterable[Template] = ()
 ) -> tuple[Ref, ...]:
-    """The templates that need a reconcile when the user's status is replaced by this one.
+    """Return the templates to enqueue when a user's status is replaced by `status`.
 
-    A template may have thousands of users, and reads them all. Only the user that it awaits reports normal progress.
+    A template may have thousands of users, and reads all of them when reconciled. Normal progress is therefore reported
+    only by the user that the template is waiting for.
     """
     before, project = user.status, user.project or PROJECT
     stages = {_stage(before.rollout), _stage(status.rollout)}

@@ -1,4 +1,4 @@
-"""How a rollout relates to undo: whether its failure would be undone, and whether it is itself an undo."""
+"""Determines whether a rollout is an undo, and whether it would be undone on failure."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from rmctl.resources.resource import Resource
 
 @dataclass(frozen=True)
 class Change:
-    """The writes behind the version that a bundle or node service is rolling out."""
+    """The origin of the version that a bundle or node service is rolling out."""
 
     guarded: bool = False
-    """`apply --undo-on-failure` wrote the owner or one of its templates, and the server is still watching it."""
+    """True if `apply --undo-on-failure` wrote the owner or one of its templates, and is still being monitored."""
     undo: bool = False
-    """The latest write to the owner or its templates was an undo. It does not pause for a canary."""
+    """True if the latest write to the owner or its templates was an undo. An undo skips the canary pause."""
     restorable: tuple[ImagePin, ...] = ()
-    """For an undo, the digests of earlier versions, the best match first."""
+    """For an undo, the image digests of earlier versions, best match first."""
 
     def undone_on_failure(self, on_failure: str) -> bool:
-        """Given `update.onFailure`. If so, `update.minReadySeconds` defaults to 30."""
+        """Return True if a failure is undone, given `update.onFailure`. If so, `minReadySeconds` defaults to 30."""
         return not self.undo and (self.guarded or on_failure == "undo")
 
 
 def observe_change(owner: Resource[Any, Any], templates: Iterable[Resource[Any, Any]], reader: FleetReader) -> Change:
-    """For `observe`. `templates` are the existing templates that the owner uses."""
+    """Read the origin of the owner's current version. `templates` are the existing templates that it uses."""
     origins = [reader.origin(resource) for resource in (owner, *templates)]
     latest = max(origin.written_at for origin in origins)
     undo = any(origin.repeats is not None and origin.written_at == latest for origin in origins)

@@ -104,4 +104,4 @@ class PlannedFleet:
         ]
 
     def _unpriced(self, pool: str) -> int:
-        return sum(one.machine.price is None for one in self.purchases.values() if one.machine.pool == pool)
+        return sum(launch.machine.price is None for launch in self.purchases.values() if launch.machine.pool == pool)

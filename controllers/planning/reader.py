@@ -1,4 +1,4 @@
-"""The reader of previews, which run outside the writer."""
+"""The reader used by previews, which run outside the write transaction."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ class PlanReader(FleetReader):
         super().__init__(tx, fleet, 0.0)
 
     def sold_out(self, pool: str) -> Sequence[SoldOut]:
-        """Changing a pool clears its capacity errors. A draft discards that write, so the effect is applied here."""
+        """Changing a pool clears its capacity errors. A draft discards that write, so emulate it here."""
         return () if has_new_spec(self._tx, Ref("pool", pool)) else super().sold_out(pool)

@@ -1,4 +1,4 @@
-"""Replays a placement decision from the logs, to check that it comes out the same."""
+"""Replays a placement decision from the logs to verify that it is reproducible."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ DECISIONS = ("PlacementDecision", "PlacementFailed")
 
 @dataclass(frozen=True)
 class Replay:
-    """`equal` is None if the decision cannot be replayed; `reason` then says why."""
+    """`equal` is None if the decision cannot be replayed, in which case `reason` explains why."""
 
     equal: bool | None
     decided: Document
@@ -44,22 +44,22 @@ class Replay:
 
 
 def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
-    """Decide again on the fleet as that pass saw it. None if the event is not a placement decision of a job."""
+    """Rerun a decision against the fleet as it was then. Returns None if the event is not a job placement decision."""
     record = events.by_id(tx, event)
     if record is None or record.type not in DECISIONS or record.ref.kind != "job" or "replay" not in record.payload:
         return None
     decided = Summary.from_dict(record.payload).to_dict()
     inputs: Mapping[str, Any] = record.payload["replay"]
     if "status" not in inputs:
-        return Replay(None, decided, {}, "it was made before placements were logged")
+        return Replay(None, decided, {}, "it predates the placement log")
     if "unheard" in inputs:
-        return Replay(None, decided, {}, "some agents had not connected since the start of the server")
+        return Replay(None, decided, {}, "some agents had not connected since the server started")
     if "ordered" in inputs:
-        return Replay(None, decided, {}, "a machine was being ordered at the same moment")
+        return Replay(None, decided, {}, "an instance was being launched concurrently")
     try:
         jobs, nodes, pools = (history.resources_before(tx, inputs["revision"] + 1, kind) for kind in KINDS)
     except history.Compacted:
-        return Replay(None, decided, {}, "the changes before it have been removed from the log")
+        return Replay(None, decided, {}, "the preceding changes have been pruned from the log")
     document = jobs.get(record.ref)
     pool = None if document is None else pools.get(Ref("pool", document["spec"]["pool"]))
     if document is None or pool is None:
@@ -71,32 +71,32 @@ def replay(tx: Tx, event: int, fleet: Fleet) -> Replay | None:
     for allocation in placement_log.claims_at(tx, number):
         view.put_claim(claim_of(allocation))
     for claim in inputs.get("ahead", ()):
-        view.put_claim(_ahead(claim))
+        view.put_claim(_uncommitted_claim(claim))
     for name in inputs["without"]:
         view.drop_claim(name)
-    mates = [_job(ref, other) for ref, other in jobs.items() if ref != record.ref]
+    other_jobs = [_job(ref, other) for ref, other in jobs.items() if ref != record.ref]
     siblings = tuple(
-        Sibling(mate.ref, Mate(mate.ref, mate.spec))
-        for mate in mates
-        if mate.spec.bundle == job.spec.bundle and mate.project == job.project and not job.spec.node_service
+        Sibling(sibling.ref, Mate(sibling.ref, sibling.spec))
+        for sibling in other_jobs
+        if sibling.spec.bundle == job.spec.bundle and sibling.project == job.project and not job.spec.node_service
     )
     recorded = JobStatus.model_validate(inputs["status"])
     status = job.status.model_copy(update={name: getattr(recorded, name) for name in RECORDED_FIELDS})
     request = placement_request(job, status, JobView(siblings=siblings), view, inputs["excluded"], now=inputs["now"])
     request = replace(request, pin=inputs.get("pin"))
     spec, archived = PoolSpec.model_validate(pool["spec"]), "deletionTimestamp" in pool["metadata"]
-    sold_out = tuple(SoldOut(**one) for one in inputs.get("soldOut", ()))
+    sold_out = tuple(SoldOut(**backoff) for backoff in inputs.get("soldOut", ()))
     catalogs = replayed_catalogs(tx, job.spec.pool, inputs)
     if catalogs is None:
         return Replay(None, decided, {}, "the catalog that it used is no longer retained")
     supply = Supply(catalogs, sold_out, inputs.get("spent", 0.0))
     policy = placement_requests.policy_of(spec, fleet.scheduling, archived=archived, supply=supply)
     policy = with_closed_tiers(policy, inputs.get("closedTiers", {}))
-    again = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
-    changed = "" if again == decided else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
+    replayed = summary(plan(request, view, policy, seed=inputs["seed"]), policy.ranking).to_dict()
+    changed = "" if replayed == decided else changes(inputs.get("scheduling", {}), fleet.scheduling.to_document())
     if changed:
         return Replay(None, decided, {}, f"the placement settings have changed: {changed}")
-    return Replay(again == decided, decided, again)
+    return Replay(replayed == decided, decided, replayed)
 
 
 KINDS = ("job", "node", "pool")
@@ -121,8 +121,8 @@ def _view(
             NodeStatus.model_validate(document.get("status") or {}),
         )
         pool = specs.get(spec.pool)
-        home = None if pool is None else pool.fixed_tier
-        tier = spec.tier or ("" if home is None else home.name)
+        fixed_tier = None if pool is None else pool.fixed_tier
+        tier = spec.tier or ("" if fixed_tier is None else fixed_tier.name)
         tier_spec = None if pool is None else pool.tier(tier)
         amounts = (status.capacity.get(name) for name in ("vcpu", "cores", "memory"))
         caps = [0.0 if amount is None else amount.cap for amount in amounts]
@@ -151,15 +151,15 @@ def _view(
     return view
 
 
-def _services(found: Mapping[Ref, Document]) -> Iterator[Service]:
-    for ref, document in sorted(found.items()):
+def _services(documents: Mapping[Ref, Document]) -> Iterator[Service]:
+    for ref, document in sorted(documents.items()):
         needs = (document.get("status") or {}).get("needs")
         if needs is not None and "deletionTimestamp" not in document["metadata"]:
             yield service_of(ref.name, NodeServiceSpec.model_validate(document["spec"]), Needs.model_validate(needs))
 
 
 def _reasons(spec: NodeSpec, status: NodeStatus) -> Iterator[str]:
-    """Cordons and dedications apply as soon as the spec is written, the other reasons with the status."""
+    """Cordons and dedications take effect when the spec is written. Other reasons come from the status."""
     yield from (["cordoned"] if spec.cordoned else [])
     yield from (f"dedicated={taint.value}" for taint in spec.taints)
     for row in status.no_schedule:
@@ -167,8 +167,8 @@ def _reasons(spec: NodeSpec, status: NodeStatus) -> Iterator[str]:
             yield row.reason
 
 
-def _ahead(plain: Document) -> Claim:
-    """Restore a claim that the fleet view showed before it was stored."""
-    lists = {name: tuple(value) for name, value in plain.items() if isinstance(value, list)}
-    devices = tuple((atom, units) for atom, units in plain["devices"])
-    return Claim(**{**plain, **lists, "amounts": Amounts(*plain["amounts"]), "devices": devices})
+def _uncommitted_claim(document: Document) -> Claim:
+    """Rebuild a claim that was in the fleet view but had not been stored yet."""
+    lists = {name: tuple(value) for name, value in document.items() if isinstance(value, list)}
+    devices = tuple((device, units) for device, units in document["devices"])
+    return Claim(**{**document, **lists, "amounts": Amounts(*document["amounts"]), "devices": devices})

@@ -34,30 +34,30 @@ MOST_CANDIDATES = 10
 
 
 def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: FleetView) -> Document:
-    """{fits, candidates: [{node, atoms, score}], reason?, preemptible?}; the best candidate first.
+    """Return {fits, candidates: [{node, atoms, score}], reason?, preemptible?}, with the best candidate first.
 
-    For a gang the candidates are the members of the best choice. A booked reservation keeps its place if it still fits.
-    The best candidate is claimed on `scratch`, a copy of the view. Nothing is drawn at random.
+    For a gang, the candidates are the members of the best placement. A booked reservation stays where it is if it still
+    fits. The best candidate is claimed on `scratch`, a copy of the view. Ties are not broken randomly.
     """
     reader = PlanReader(tx, fleet)
     pool = reader.by_name(Pool, resource.spec.pool)
     if pool is None:
-        return _no(missing_pool(resource.spec.pool, "reservation"))
+        return _does_not_fit(missing_pool(resource.spec.pool, "reservation"))
     _, end = resource.window(tx.now)
     if end is not None and end <= tx.now:
-        return _no(TOO_LATE)
+        return _does_not_fit(TOO_LATE)
     policy = policy_for(pool, fleet.scheduling)
     held = tuple(reader.allocations(uid=resource.uid))
-    its_own, inside = current_placements(resource, held, scratch), claims_inside(resource, held, scratch)
-    own = [one.id for one in held]
-    with scratch.without([*own, *inside]) as view:
-        answer, members = _answer(resource, reader, view, policy, its_own)
+    current, inside = current_placements(resource, held, scratch), claims_inside(resource, held, scratch)
+    allocation_ids = [booking.id for booking in held]
+    with scratch.without([*allocation_ids, *inside]) as view:
+        result, members = _answer(resource, reader, view, policy, current)
     if members:
-        for claim in own:
+        for claim in allocation_ids:
             scratch.drop_claim(claim)
-        for number, one in enumerate(members):
-            scratch.put_claim(claim_of(allocation(resource, one, number, scratch, tx.now)))
-    return answer
+        for number, member in enumerate(members):
+            scratch.put_claim(claim_of(allocation(resource, member, number, scratch, tx.now)))
+    return result
 
 
 def _answer(
@@ -65,53 +65,61 @@ def _answer(
     reader: FleetReader,
     view: FleetView,
     policy: PoolPolicy,
-    its_own: Sequence[CurrentPlacement],
+    current: Sequence[CurrentPlacement],
 ) -> tuple[Document, Sequence[Placed]]:
-    """The answer, and the places that the reservation would take."""
+    """Return the preview document and the placements that the reservation would get."""
     request = request_of(resource, reader.now)
-    staying = keep_in_place(request, view, policy, its_own) if its_own else ()
+    staying = keep_in_place(request, view, policy, current) if current else ()
     if staying:
         return {"fits": True, "candidates": _members(staying)}, staying
     if resource.spec.gang is not None:
-        asked = resource.spec.gang
-        found = gang(request, view, policy, size=asked.size, domain=asked.domain)
-        if not found.members:
-            return _no(no_place(found.reason, policy)) | _preempting(reader, resource, request, view, policy), ()
-        return {"fits": True, "candidates": _members(found.members)}, found.members
-    done = place(request, view, policy, first=MOST_CANDIDATES)
-    if isinstance(done.answer, Placed):
-        candidates = [_candidate(one, request, view, policy) for one in done.ranked]
-        return {"fits": True, "candidates": candidates}, (done.answer,)
-    assert isinstance(done.answer, Unschedulable)
-    answer = _no(no_place(done.answer.reason, policy))
-    return answer | _preempting(reader, resource, request, view, policy), ()
+        gang_spec = resource.spec.gang
+        gang_result = gang(request, view, policy, size=gang_spec.size, domain=gang_spec.domain)
+        if not gang_result.members:
+            return _does_not_fit(no_place(gang_result.reason, policy)) | _preempting(
+                reader, resource, request, view, policy
+            ), ()
+        return {"fits": True, "candidates": _members(gang_result.members)}, gang_result.members
+    result = place(request, view, policy, first=MOST_CANDIDATES)
+    if isinstance(result.answer, Placed):
+        candidates = [_candidate(ranked, request, view, policy) for ranked in result.ranked]
+        return {"fits": True, "candidates": candidates}, (result.answer,)
+    assert isinstance(result.answer, Unschedulable)
+    failure = _does_not_fit(no_place(result.answer.reason, policy))
+    return failure | _preempting(reader, resource, request, view, policy), ()
 
 
-def _no(reason: str) -> Document:
+def _does_not_fit(reason: str) -> Document:
     return {"fits": False, "candidates": [], "reason": reason}
 
 
 def _members(members: Sequence[Placed]) -> list[Document]:
-    return [{"node": one.node, "atoms": [atom.id for atom in one.devices]} for one in members]
+    return [{"node": member.node, "atoms": [device.id for device in member.devices]} for member in members]
 
 
-def _candidate(one: Ranked, request: Request, view: FleetView, policy: PoolPolicy) -> Document:
-    node = view.node(one.node)
+def _candidate(ranked: Ranked, request: Request, view: FleetView, policy: PoolPolicy) -> Document:
+    node = view.node(ranked.node)
     assert node is not None
-    tier = next(tier for tier in policy.tiers if tier.name == one.tier)
-    atoms = leased(node) if request.lease else granted_devices(request, node, binpack=tier.packing == "binpack")
-    score = round(sum(one.key) / (1000 * SCALE), 6)
-    return {"node": one.node, "atoms": [atom.id for atom in atoms], "score": score}
+    tier = next(tier for tier in policy.tiers if tier.name == ranked.tier)
+    devices = leased(node) if request.lease else granted_devices(request, node, binpack=tier.packing == "binpack")
+    score = round(sum(ranked.key) / (1000 * SCALE), 6)
+    return {"node": ranked.node, "atoms": [device.id for device in devices], "score": score}
 
 
 def _preempting(
     reader: FleetReader, resource: Reservation, request: Request, view: FleetView, policy: PoolPolicy
 ) -> Document:
-    """The reservations that would have to be preempted; empty if that would not be enough, or is not allowed."""
-    able = NOTHING_OCCUPIED if resource.spec.preemptible else occupied(reader, resource)
-    found = find_victims(resource, request, view, policy, able, reader.now) if able.reservations else None
-    if found is None or not found.victims:
+    """List the reservations that would be preempted. Empty if preemption is not allowed or would not be enough."""
+    preemptible = NOTHING_OCCUPIED if resource.spec.preemptible else occupied(reader, resource)
+    result = (
+        find_victims(resource, request, view, policy, preemptible, reader.now) if preemptible.reservations else None
+    )
+    if result is None or not result.victims:
         return {}
     start, _ = resource.window(reader.now)
-    names = [name_within(resource.project, one.ref) for one in able.reservations if one.uid in found.victims]
+    names = [
+        name_within(resource.project, reservation.ref)
+        for reservation in preemptible.reservations
+        if reservation.uid in result.victims
+    ]
     return {"preemptible": {"reservations": names, "startsAt": rfc3339(start)}}

@@ -1,4 +1,4 @@
-"""Shows what a changed node service would do on each of its nodes."""
+"""Previews what a node service change would do on each of its nodes."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ from rmctl.store.db.transaction import Tx
 
 
 def preview_service(tx: Tx, service: NodeService, fleet: Fleet, planned: PlannedFleet) -> tuple[Preview, ...]:
-    """The job on each node, in the order of the nodes. One that is restarted gives its capacity back first."""
+    """Return one preview per node, in node order. A job that is restarted releases its capacity first."""
     return tuple(_previews(PlanReader(tx, fleet), service, planned))
 
 
 def _previews(reader: FleetReader, service: NodeService, planned: PlannedFleet) -> Iterator[Preview]:
-    seen = NodeServiceController().observe(service, reader)
-    made = expand_service(service.name, service.spec, seen.templates)
-    for node in seen.nodes:
+    view = NodeServiceController().observe(service, reader)
+    desired = expand_service(service.name, service.spec, view.templates)
+    for node in view.nodes:
         name = job_name_on(service.name, node.name)
-        job, pool = seen.jobs.get(name), reader.by_name(Pool, node.spec.pool)
+        job, pool = view.jobs.get(name), reader.by_name(Pool, node.spec.pool)
         claims = [] if job is None else reader.allocations(uid=job.uid)
-        if job is not None and claims and job.labels.get(VERSION_LABEL) == version_of(made):
-            yield Preview(people(name), node.name, node.spec.tier, f"runs on {node.name}", "runs")
+        if job is not None and claims and job.labels.get(VERSION_LABEL) == version_of(desired):
+            yield Preview(people(name), node.name, node.spec.tier, f"is running on {node.name}", "runs")
             continue
         for claim in claims:
             planned.view.drop_claim(claim.id)
-        spec = JobSpec.model_validate(document_on(made, node.name, node.spec.pool, service.generation))
+        spec = JobSpec.model_validate(document_on(desired, node.name, node.spec.pool, service.generation))
         request = request_for(Ref("job", name, PROJECT), spec, (), planned.view, now=reader.now)
         if pool is None:
             continue
-        found = plan(request, planned.view, policy_of(pool.spec, reader.scheduling(), archived=pool.deleting))
-        if isinstance(found.answer, Placed):
-            answer = found.answer
+        result = plan(request, planned.view, policy_of(pool.spec, reader.scheduling(), archived=pool.deleting))
+        if isinstance(result.answer, Placed):
+            placed = result.answer
             planned.view.put_claim(
-                claim_for(request, answer.node, f"preview/{name}", answer.devices)._replace(service=True)
+                claim_for(request, placed.node, f"preview/{name}", placed.devices)._replace(service=True)
             )
-            yield Preview(people(name), answer.node, answer.tier, "", "restarts" if claims else "placed")
+            yield Preview(people(name), placed.node, placed.tier, "", "restarts" if claims else "placed")
         else:
-            why = next((one.text for one in found.rejections), "takes no job")
+            reason = next((rejection.text for rejection in result.rejections), "is not accepting jobs")
             warnings = (keeps_running(node.name),) if job is not None and is_serving(job) else ()
-            yield Preview(people(name), None, None, f"{node.name} {why}", warnings=warnings)
+            yield Preview(people(name), None, None, f"{node.name} {reason}", warnings=warnings)

@@ -1,4 +1,4 @@
-"""The machines that a spare pool would buy."""
+"""Previews the instances that a spare pool would launch."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from rmctl.store.db.transaction import Tx
 
 
 def buy_spares(tx: Tx, spares: SparePool, fleet: Fleet, planned: PlannedFleet) -> str:
-    """Add the machines for the missing spares to `planned`. Returns why these are fewer than are missing, or ""."""
+    """Add instances for the missing spares to `planned`. Returns the reason for any shortfall, or an empty string."""
     reader = PlanReader(tx, fleet)
     view = SparePoolController().observe(spares, reader)
     provisioner, nodes = view.provisioner, view.tier_nodes
     if provisioner is not None and (tier := provisioner.pool.spec.elastic_tier) is not None:
         provisioner = replace(provisioner, supply=planned.supply(spares.spec.pool, reader))
-        machines = tuple(purchase.machine for purchase in planned.purchases.values())
+        machines = tuple(launch.machine for launch in planned.purchases.values())
         nodes += sum((machine.pool, machine.tier) == (spares.spec.pool, tier.name) for machine in machines)
     missing = spares.spec.target_count - sum(spare.effective for spare in view.spares)
     machines, obstacle = launch_spares(spares, spares.status, provisioner, nodes, missing, tx.now)

@@ -1,1 +1,1 @@
-"""Runs the placer's plugins in a process of their own, with a deadline for every answer."""
+"""Runs placement plugins in a separate process, with a timeout on every call."""

@@ -1,4 +1,4 @@
-"""Calls the placer's plugins in their process, and suspends a rule that does not answer."""
+"""Calls placement plugins in their child process, and suspends rules that stop responding."""
 
 from __future__ import annotations
 
@@ -41,22 +41,22 @@ log = structlog.get_logger("rmctl.plugins")
 T = TypeVar("T")
 EVERYWHERE = ""
 MOST_POOLS = 3
-"""After failures in this many pools a rule is suspended in all of them."""
+"""A rule that fails in this many pools is suspended in all pools."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """`memory_bytes` of address space; 0 is no limit."""
+    """Limits for the plugin process. `memory_bytes` caps its address space; 0 means unlimited."""
 
     answer_seconds: float = 1.0
-    """For all rules together, about one node."""
+    """The combined timeout for all rules on one node."""
     plan_seconds: float = 30.0
-    """For all rules together, in one plan."""
+    """The combined timeout for all rules in one plan."""
     load_seconds: float = 10.0
     reload_seconds: float = 1.0
     """How long a plan waits for a restarted process to load."""
     pause_seconds: float = 60.0
-    """How long a rule is suspended in a pool after it did not answer."""
+    """How long a rule is suspended in a pool after failing to respond."""
     memory_bytes: int = 1024 * 1024 * 1024
 
 
@@ -64,14 +64,14 @@ DEFAULTS = Limits()
 
 
 class Silence(NamedTuple):
-    """Why there is no answer. `rule` caused it; None if the cause is unknown, and then it concerns all rules."""
+    """A call that got no response. `rule` is the rule at fault; None means unknown, which affects all rules."""
 
     rule: Rule | None
     text: str
 
 
 class Known(NamedTuple):
-    """The answers about a node in one plan, without the suspended rules."""
+    """The cached response for one node in one plan, and the rules that were suspended at the time."""
 
     request: Request
     node: NodeView
@@ -79,7 +79,7 @@ class Known(NamedTuple):
     answer: NodeAnswer | Silence
 
     def refusal(self, rule: Rule) -> PluginFailed | None:
-        """Why this rule refuses the node, or gave no answer; None if it accepts the node."""
+        """Return the rule's rejection or failure for this node, or None if it accepts the node."""
         if rule in self.away:
             return Unanswered(self.away[rule])
         if isinstance(self.answer, Silence):
@@ -88,10 +88,10 @@ class Known(NamedTuple):
 
 
 class PluginHost:
-    """Loads the plugins in one child process, and asks them for the placer.
+    """Loads the plugins in a child process, and calls them on behalf of the placer.
 
-    A request is sent once for each plan, and a node once for all rules about it. A child that does not answer in time
-    is killed, and the next question starts another one.
+    The request is sent once per plan, and each node is sent once for all rules. A child that times out is killed, and
+    the next call starts a new one.
     """
 
     def __init__(self, files: Sequence[str], monotonic: Callable[[], float], limits: Limits = DEFAULTS) -> None:
@@ -103,45 +103,45 @@ class PluginHost:
         self._child: Child | None = None
         self._started_at = 0.0
         self._waited = False
-        """One plan has already waited for the restarted child; later plans do not wait."""
+        """True once a plan has waited for the restarted child. Later plans do not wait."""
         self._listing: list[Document] = []
         self._rules: tuple[Rule, ...] = ()
-        self._away: dict[tuple[Rule, str], tuple[str, float]] = {}
-        """Suspended rules by pool, or everywhere: the reason, and until when."""
+        self._suspended: dict[tuple[Rule, str], tuple[str, float]] = {}
+        """Maps (rule, pool) to the reason for its suspension and the expiry time."""
         self._plan: Plan | None = None
-        """The plan that the child knows."""
+        """The plan that was last sent to the child."""
         self._spent = 0.0
-        """Seconds spent on that plan."""
-        self._known: Known | None = None
+        """Seconds spent on the current plan."""
+        self._cached: Known | None = None
 
     def load(self) -> tuple[Plugin, ...]:
-        """Load the plugins; their rules then call the child. Without plugins no process is started. Raises Invalid."""
-        found = sources(self._files)
-        if not found:
+        """Load the plugins and return proxies for them. Starts no process if there are none. Raises Invalid."""
+        plugin_sources = sources(self._files)
+        if not plugin_sources:
             return ()
         try:
             child = self._start()
         except OSError as error:
-            raise found[0].wrong(f": no process can be started: {error.strerror}") from None
+            raise plugin_sources[0].wrong(f": cannot start the plugin process: {error.strerror}") from None
         try:
-            said = child.first_word(self._limits.load_seconds)
-            how = f"not loaded within {format_duration(self._limits.load_seconds)}"
+            handshake = child.first_word(self._limits.load_seconds)
+            problem = f"did not load within {format_duration(self._limits.load_seconds)}"
         except ConnectionClosed:
-            said, how = None, ""
-        if said is None:
-            source = found[min(max(child.at, 1), len(found)) - 1]
-            ended = self._end()
-            raise source.wrong(f": {how or f'ended its process with {ended} while it was loaded'}")
-        if "plugins" not in said:
+            handshake, problem = None, ""
+        if handshake is None:
+            source = plugin_sources[min(max(child.at, 1), len(plugin_sources)) - 1]
+            exit_status = self._end()
+            raise source.wrong(f": {problem or f'crashed with {exit_status} while loading'}")
+        if "plugins" not in handshake:
             self._end()
-            raise Invalid([FieldError(path, message) for path, message in said["unusable"]])
+            raise Invalid([FieldError(path, message) for path, message in handshake["unusable"]])
         child.loaded = True
-        self._listing = said["plugins"]
+        self._listing = handshake["plugins"]
         self._rules = rules_of(self._listing)
-        return tuple(map(self._hosted, self._listing))
+        return tuple(map(self._proxy, self._listing))
 
     def close(self) -> None:
-        """Kill the child at once. A plan that waits for it gets Stopped."""
+        """Kill the child immediately. Any plan that is waiting for it raises Stopped."""
         self._closed = True
         child = self._child
         if child is not None:
@@ -149,127 +149,134 @@ class PluginHost:
         with self._lock:
             self._end()
 
-    def _hosted(self, listed: Document) -> Plugin:
+    def _proxy(self, description: Document) -> Plugin:
         return Plugin(
-            listed["id"],
-            {name: Hosted(partial(self._filter, ("filter", name))) for name in listed["filters"]},
-            tuple(Scorer(name, Hosted(partial(self._score, ("scorer", name))), w) for name, w in listed["scorers"]),
-            {kind: Hosted(partial(self._pick, ("picker", kind))) for kind in listed["pickers"]},
-            Hosted(partial(self._admit, ("admit", listed["id"]))) if listed["admit"] else None,
+            description["id"],
+            {name: Hosted(partial(self._filter, ("filter", name))) for name in description["filters"]},
+            tuple(
+                Scorer(name, Hosted(partial(self._score, ("scorer", name))), weight)
+                for name, weight in description["scorers"]
+            ),
+            {kind: Hosted(partial(self._pick, ("picker", kind))) for kind in description["pickers"]},
+            Hosted(partial(self._admit, ("admit", description["id"]))) if description["admit"] else None,
         )
 
     def _filter(self, rule: Rule, request: Request, node: NodeView) -> str | None:
-        refusal = self._about(request, node).refusal(rule)
-        return None if refusal is None else str(refusal)
+        rejection = self._evaluate_node(request, node).refusal(rule)
+        return None if rejection is None else str(rejection)
 
     def _score(self, rule: Rule, request: Request, node: NodeView) -> float:
-        known = self._about(request, node)
-        refusal = known.refusal(rule)
-        if refusal is None and (isinstance(known.answer, Silence) or rule[1] not in known.answer.scores):
-            refusal = PluginFailed("was not called")
-        if refusal is not None:
-            raise refusal
-        assert isinstance(known.answer, NodeAnswer)
-        return known.answer.scores[rule[1]] / SCALE
+        result = self._evaluate_node(request, node)
+        rejection = result.refusal(rule)
+        if rejection is None and (isinstance(result.answer, Silence) or rule[1] not in result.answer.scores):
+            rejection = PluginFailed("was not called")
+        if rejection is not None:
+            raise rejection
+        assert isinstance(result.answer, NodeAnswer)
+        return result.answer.scores[rule[1]] / SCALE
 
     def _pick(
-        self, rule: Rule, request: Request, node: NodeView, able: tuple[str, ...], count: int
+        self, rule: Rule, request: Request, node: NodeView, eligible: tuple[str, ...], count: int
     ) -> list[str] | None:
-        return self._alone(rule, request, Pick(rule[1], node, able, count), picks)
+        return self._call_rule(rule, request, Pick(rule[1], node, eligible, count), picks)
 
     def _admit(self, rule: Rule, request: Request) -> str | None:
-        return self._alone(rule, request, Admit(rule[1]), admission)
+        return self._call_rule(rule, request, Admit(rule[1]), admission)
 
-    def _about(self, request: Request, node: NodeView) -> Known:
+    def _evaluate_node(self, request: Request, node: NodeView) -> Known:
         with self._lock:
-            known = self._known
-            if known is None or known.request is not request or known.node is not node:
-                away = self._resting(request.pool)
-                left = [rule for rule in self._rules if rule[0] in ("filter", "scorer") and rule not in away]
-                said = self._ask(request, away, AskAboutNode(node), parse_answer) if left else NOTHING
-                known = self._known = Known(request, node, away, said)
-            return known
+            cached = self._cached
+            if cached is None or cached.request is not request or cached.node is not node:
+                suspended = self._suspended_rules(request.pool)
+                active_rules = [
+                    rule for rule in self._rules if rule[0] in ("filter", "scorer") and rule not in suspended
+                ]
+                response = self._call(request, suspended, AskAboutNode(node), parse_answer) if active_rules else NOTHING
+                cached = self._cached = Known(request, node, suspended, response)
+            return cached
 
-    def _alone(self, rule: Rule, request: Request, question: Question, read: Callable[[Document], T]) -> T:
-        """The answer of a single rule. Raises Unanswered."""
+    def _call_rule(self, rule: Rule, request: Request, query: Question, parse: Callable[[Document], T]) -> T:
+        """Call a single rule and return its result. Raises Unanswered if it does not respond."""
         with self._lock:
-            away = self._resting(request.pool)
-            said = Silence(rule, away[rule]) if rule in away else self._ask(request, away, question, read)
-        if isinstance(said, Silence):
-            raise Unanswered(said.text)
-        return said
+            suspended = self._suspended_rules(request.pool)
+            response = (
+                Silence(rule, suspended[rule]) if rule in suspended else self._call(request, suspended, query, parse)
+            )
+        if isinstance(response, Silence):
+            raise Unanswered(response.text)
+        return response
 
-    def _resting(self, pool: str) -> dict[Rule, str]:
+    def _suspended_rules(self, pool: str) -> dict[Rule, str]:
         now = self._monotonic()
-        self._away = {key: (why, until) for key, (why, until) in self._away.items() if now < until}
-        return {rule: why for (rule, where), (why, _) in self._away.items() if where in (pool, EVERYWHERE)}
+        self._suspended = {key: (reason, until) for key, (reason, until) in self._suspended.items() if now < until}
+        return {rule: reason for (rule, scope), (reason, _) in self._suspended.items() if scope in (pool, EVERYWHERE)}
 
-    def _ask(
-        self, request: Request, away: Mapping[Rule, str], question: Question, read: Callable[[Document], T]
+    def _call(
+        self, request: Request, suspended: Mapping[Rule, str], query: Question, parse: Callable[[Document], T]
     ) -> T | Silence:
         child = self._ready()
         if isinstance(child, Silence):
             return child
-        plan = Plan(request, frozenset(away))
-        again = self._plan is not None and self._plan.request is request and self._plan.away == plan.away
-        self._plan, self._spent = plan, self._spent if again else 0.0
+        plan = Plan(request, frozenset(suspended))
+        is_same_plan = self._plan is not None and self._plan.request is request and self._plan.away == plan.away
+        self._plan, self._spent = plan, self._spent if is_same_plan else 0.0
         limits, began = self._limits, self._monotonic()
         try:
-            said = child.ask(pack_question((None if again else plan, question)), limits.answer_seconds)
-            if said is None:
-                return self._lost(child, f"did not answer within {format_duration(limits.answer_seconds)}")
-            answer = read(said)
-        except MalformedMessage as garbled:
-            return self._lost(child, f"returned {garbled}")
+            response = child.ask(pack_question((None if is_same_plan else plan, query)), limits.answer_seconds)
+            if response is None:
+                return self._suspend(child, f"did not respond within {format_duration(limits.answer_seconds)}")
+            result = parse(response)
+        except MalformedMessage as error:
+            return self._suspend(child, f"returned {error}")
         except ConnectionClosed:
-            return self._lost(child, "ended its process with {}")
+            return self._suspend(child, "crashed with {}")
         self._spent += self._monotonic() - began
         if self._spent > limits.plan_seconds:
-            return self._lost(
+            return self._suspend(
                 child, f"and the other plugins took more than {format_duration(limits.plan_seconds)} for one job"
             )
-        return answer
+        return result
 
     def _ready(self) -> Child | Silence:
-        """The loaded child, started if necessary. Only one plan waits for a restarted child, and only briefly."""
+        """Return the loaded child, starting it if necessary. Only one plan waits for a restart, and only briefly."""
         if self._closed:
             raise Stopped
         try:
             child = self._child or self._start()
         except OSError as error:
-            return Silence(None, f"has no process: {error.strerror}")
-        if self._closed:  # closed meanwhile: this child was started too late for `close` to kill it
+            return Silence(None, f"could not be started: {error.strerror}")
+        if self._closed:  # closed concurrently, before `close` could see and kill this child
             raise Stopped
         if child.loaded:
             return child
         seconds, self._waited = 0.0 if self._waited else self._limits.reload_seconds, True
         try:
-            said = child.first_word(seconds)
+            handshake = child.first_word(seconds)
         except ConnectionClosed:
-            return self._lost(child, "ended its process with {}")
-        if said is None:
+            return self._suspend(child, "crashed with {}")
+        if handshake is None:
             if self._monotonic() < self._started_at + self._limits.load_seconds:
-                return Silence(None, "is not loaded again yet")
-            return self._lost(child, f"was not loaded again within {format_duration(self._limits.load_seconds)}")
-        if said.get("plugins") != self._listing:
-            return self._lost(child, "has changed; restart the server to load it")
+                return Silence(None, "is still reloading")
+            return self._suspend(child, f"did not reload within {format_duration(self._limits.load_seconds)}")
+        if handshake.get("plugins") != self._listing:
+            return self._suspend(child, "has changed; restart the server to load it")
         child.loaded = True
         return child
 
-    def _lost(self, child: Child, how: str) -> Silence:
-        """Kill the child, and suspend the rule that it was running: in this pool, and after MOST_POOLS in all pools."""
-        at = child.at if child.loaded else 0
-        rule = self._rules[at - 1] if 0 < at <= len(self._rules) else None
-        ended, plan = self._end(), self._plan
+    def _suspend(self, child: Child, problem: str) -> Silence:
+        """Kill the child and suspend the running rule in this pool, or in all pools if it has failed in several."""
+        rule_number = child.at if child.loaded else 0
+        rule = self._rules[rule_number - 1] if 0 < rule_number <= len(self._rules) else None
+        exit_status, plan = self._end(), self._plan
         if self._closed:
             raise Stopped
-        text = f"{how.format(ended)}, and is not called for {format_duration(self._limits.pause_seconds)}"
+        text = f"{problem.format(exit_status)} and is suspended for {format_duration(self._limits.pause_seconds)}"
         until = self._monotonic() + self._limits.pause_seconds
         pool = plan.request.pool if child.loaded and plan is not None else EVERYWHERE
-        for one in (rule,) if rule else self._rules:
-            pools = {where for known, where in self._away if known == one} | {pool}
-            self._away[one, pool if len(pools) < MOST_POOLS else EVERYWHERE] = (text, until)
-        log.warning("a plugin failed to answer", rule=" ".join(rule or ("any",)), pool=pool, reason=text)
+        for failed_rule in (rule,) if rule else self._rules:
+            pools = {scope for suspended_rule, scope in self._suspended if suspended_rule == failed_rule} | {pool}
+            self._suspended[failed_rule, pool if len(pools) < MOST_POOLS else EVERYWHERE] = (text, until)
+        log.warning("plugin failed to respond", rule=" ".join(rule or ("any",)), pool=pool, reason=text)
         return Silence(rule, text)
 
     def _start(self) -> Child:
@@ -283,4 +290,4 @@ class PluginHost:
 
 
 NOTHING = NodeAnswer(None)
-"""The answer if all rules are suspended."""
+"""The result when all rules are suspended."""

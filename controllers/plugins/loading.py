@@ -1,4 +1,4 @@
-"""Finds the placer's plugins by entry point and by file, and validates them."""
+"""Discovers and validates placement plugins from entry points and files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FIELD = "settings.placement.plugins"
 
 
 class PluginSource(NamedTuple):
-    """An entry point or file with plugins, and the setting that names it."""
+    """An entry point or file that provides plugins, and the setting that refers to it."""
 
     field: str
     name: str
@@ -30,96 +30,110 @@ class PluginSource(NamedTuple):
 
 
 def sources(files: Sequence[str]) -> tuple[PluginSource, ...]:
-    """Installed plugins by name, then files in their order. None of their code is run yet."""
+    """Return the installed plugins sorted by name, then the files in order. No plugin code is run."""
     points = sorted(metadata.entry_points(group=GROUP), key=lambda point: point.name)
-    installed = [PluginSource(FIELD, f"entry point {point.name}", partial(_installed, point)) for point in points]
-    named = [PluginSource(f"{FIELD}[{at}]", f'"{name}"', partial(_of_file, at, name)) for at, name in enumerate(files)]
+    installed = [
+        PluginSource(FIELD, f"entry point {point.name}", partial(_load_entry_point, point)) for point in points
+    ]
+    named = [
+        PluginSource(f"{FIELD}[{index}]", f'"{name}"', partial(_load_file, index, name))
+        for index, name in enumerate(files)
+    ]
     return (*installed, *named)
 
 
-def load(found: Sequence[PluginSource], beginning: Callable[[int], None] = lambda _number: None) -> tuple[Plugin, ...]:
-    """Load all plugins. `beginning` is called with the number of the next source. Raises Invalid."""
+def load(
+    plugin_sources: Sequence[PluginSource], on_load: Callable[[int], None] = lambda _number: None
+) -> tuple[Plugin, ...]:
+    """Load all plugins, calling the callback with each source's index before loading it. Raises Invalid."""
     plugins: list[Plugin] = []
-    for number, source in enumerate(found):
-        beginning(number)
-        plugins.extend(_loaded(source))
+    for number, source in enumerate(plugin_sources):
+        on_load(number)
+        plugins.extend(_load_source(source))
     ids = [name for plugin in plugins for name in (plugin.id, *(scorer.id for scorer in plugin.scorers))]
-    twice = next((name for name in ids if ids.count(name) > 1), None)
-    if twice is not None:
-        raise Invalid([FieldError(FIELD, f'"{twice}" is the id of two plugins or scorers')])
-    taken = next((scorer.id for plugin in plugins for scorer in plugin.scorers if scorer.id in CRITERION_NAMES), None)
-    if taken is not None:
-        raise Invalid([FieldError(FIELD, f'a scorer cannot be called "{taken}", which is a built-in criterion')])
-    odd = next(((plugin, one) for plugin in plugins for one in plugin.scorers if not _sound(one.weight)), None)
-    if odd is not None:
-        said = f'plugin "{odd[0].id}": the weight of its scorer "{odd[1].id}" must be a number from 0.001 to 1000000'
-        raise Invalid([FieldError(FIELD, f"{said}, not {shown(odd[1].weight)}")])
+    duplicate = next((name for name in ids if ids.count(name) > 1), None)
+    if duplicate is not None:
+        raise Invalid([FieldError(FIELD, f'duplicate plugin or scorer id "{duplicate}"')])
+    reserved = next(
+        (scorer.id for plugin in plugins for scorer in plugin.scorers if scorer.id in CRITERION_NAMES), None
+    )
+    if reserved is not None:
+        raise Invalid([FieldError(FIELD, f'scorer id "{reserved}" conflicts with a built-in criterion')])
+    invalid = next(
+        ((plugin, scorer) for plugin in plugins for scorer in plugin.scorers if not _is_valid_weight(scorer.weight)),
+        None,
+    )
+    if invalid is not None:
+        message = (
+            f'plugin "{invalid[0].id}": the weight of scorer "{invalid[1].id}" must be a number from 0.001 to 1000000'
+        )
+        raise Invalid([FieldError(FIELD, f"{message}, not {shown(invalid[1].weight)}")])
     return tuple(plugins)
 
 
-def _loaded(source: PluginSource) -> list[Plugin]:
+def _load_source(source: PluginSource) -> list[Plugin]:
     try:
         values = source.load()
     except Invalid:
         raise
-    except BaseException as error:  # noqa: BLE001  also an exit that the plugin calls
-        raise source.wrong(f": {_spelled(error)}") from None
+    except BaseException as error:  # noqa: BLE001  includes SystemExit raised by the plugin
+        raise source.wrong(f": {_format_error(error)}") from None
     if not values:
-        raise source.wrong(" defines no Plugin")
+        raise source.wrong(" does not define a Plugin")
     plugins = []
     for value in values:
         if not isinstance(value, Plugin):
             raise source.wrong(" is not a Plugin")
-        wrong = _misshapen(value)
-        if wrong is not None:
-            raise source.wrong(f": {wrong}")
+        problem = _type_error(value)
+        if problem is not None:
+            raise source.wrong(f": {problem}")
         plugins.append(value)
     return plugins
 
 
-def _installed(point: metadata.EntryPoint) -> tuple[object, ...]:
+def _load_entry_point(point: metadata.EntryPoint) -> tuple[object, ...]:
     return (point.load(),)
 
 
-def _of_file(at: int, name: str) -> tuple[Plugin, ...]:
-    """Every Plugin that the file defines, under any name."""
+def _load_file(index: int, name: str) -> tuple[Plugin, ...]:
+    """Import the file and return every Plugin that it defines, under any name."""
     path = Path(name)
-    spec = util.spec_from_file_location(f"rmctl_plugin_{at}_{path.stem}", path) if path.is_file() else None
+    spec = util.spec_from_file_location(f"rmctl_plugin_{index}_{path.stem}", path) if path.is_file() else None
     if spec is None or spec.loader is None:
-        raise Invalid([FieldError(f"{FIELD}[{at}]", f'"{name}" is not a Python file')])
+        raise Invalid([FieldError(f"{FIELD}[{index}]", f'"{name}" is not a Python file')])
     module = util.module_from_spec(spec)
     sys.modules[module.__name__] = module
     spec.loader.exec_module(module)
     return tuple(dict.fromkeys(value for value in vars(module).values() if isinstance(value, Plugin)))
 
 
-def _misshapen(plugin: Plugin) -> str | None:
-    """The first field with a value of the wrong type; None if there is none."""
+def _type_error(plugin: Plugin) -> str | None:
+    """Describe the first field that has the wrong type, or return None if all are valid."""
     if not _name(plugin.id):
-        return f"the id of a plugin must be a string on one line, not {shown(plugin.id)}"
-    for what, rules in (("filters", plugin.filters), ("pickers", plugin.pickers)):
-        if not _functions(rules):
-            return f'the {what} of plugin "{plugin.id}" must be functions by name'
-    if not _scorers(plugin.scorers):
-        return f'the scorers of plugin "{plugin.id}" must be Scorers with an id and a function'
-    if not _function_or_none(plugin.admit):
-        return f'admit of plugin "{plugin.id}" must be a function'
+        return f"a plugin id must be a single-line string, not {shown(plugin.id)}"
+    for field, rules in (("filters", plugin.filters), ("pickers", plugin.pickers)):
+        if not _is_function_map(rules):
+            return f'plugin "{plugin.id}": {field} must map names to functions'
+    if not _is_scorer_list(plugin.scorers):
+        return f'plugin "{plugin.id}": scorers must be Scorer objects with an id and a function'
+    if not _is_optional_function(plugin.admit):
+        return f'plugin "{plugin.id}": admit must be a function'
     return None
 
 
-def _functions(value: object) -> bool:
-    return isinstance(value, Mapping) and all(_name(one) and callable(rule) for one, rule in value.items())
+def _is_function_map(value: object) -> bool:
+    return isinstance(value, Mapping) and all(_name(name) and callable(rule) for name, rule in value.items())
 
 
-def _function_or_none(value: object) -> bool:
+def _is_optional_function(value: object) -> bool:
     return value is None or callable(value)
 
 
-def _scorers(value: object) -> bool:
-    return isinstance(value, tuple | list) and all(map(_scorer, value))
+def _is_scorer_list(value: object) -> bool:
+    return isinstance(value, tuple | list) and all(map(_is_scorer, value))
 
 
-def _scorer(value: object) -> bool:
+def _is_scorer(value: object) -> bool:
     return isinstance(value, Scorer) and _name(value.id) and callable(value.score)
 
 
@@ -127,15 +141,15 @@ def _name(value: object) -> bool:
     return type(value) is str and 0 < len(value) <= MOST_TEXT and value.isprintable()
 
 
-def _sound(weight: object) -> bool:
-    """Whether the weight is a number that thousandths can express."""
+def _is_valid_weight(weight: object) -> bool:
+    """Return True if the weight is a number in the range that can be stored in thousandths."""
     return not isinstance(weight, bool) and isinstance(weight, int | float) and 0.001 <= weight <= 1_000_000
 
 
-def _spelled(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     try:
         text = str(error)
-    except BaseException:  # noqa: BLE001  the text comes from code of the plugin
+    except BaseException:  # noqa: BLE001  str() runs plugin code
         text = ""
     name = type(error).__name__
     return readable(f"{name}: {text}" if text else name)

@@ -1,4 +1,4 @@
-"""The child process that runs the plugins: starts it, asks it within a deadline, and kills it with its children."""
+"""Manages the plugin child process: starts it, calls it with a timeout, and kills its process tree."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from rmctl.resources.canonical_json import Document
 log = structlog.get_logger("rmctl.plugins")
 MODULE = "rmctl.controllers.plugins.worker"
 OURS = ("PYTHONPATH", "PYTHONUNBUFFERED")
-"""Variables for the child alone; its own children do not get them."""
+"""Environment variables set only for the child. Its own subprocesses do not inherit them."""
 GRACE_SECONDS = 1.0
 MOST_LINES = 200
-"""At most so many lines of a child's output are logged; the rest is read and dropped."""
+"""The maximum number of output lines logged per child. The rest is read and discarded."""
 
 
 class Child(ChildProcess):
-    """Only `let_go` is thread-safe."""
+    """The plugin process. Only `abort` is thread-safe."""
 
     def __init__(self, files: Sequence[str], memory_bytes: int) -> None:
-        """Raises OSError."""
+        """Start the process. Raises OSError if it cannot be started."""
         self.loaded = False
         with ExitStack() as temporary, ExitStack() as owned:
             life_reader, life_writer = os.pipe()
@@ -51,14 +51,14 @@ class Child(ChildProcess):
 
     @property
     def at(self) -> int:
-        """The number of the rule that runs; 0 if none does."""
+        """The number of the rule that is currently running, or 0 if there is none."""
         return int.from_bytes(os.pread(self._mark, 4, 0), "big")
 
-    def ask(self, words: bytes, seconds: float) -> Document | None:
-        """The answer; None if there is none in time. Raises ConnectionClosed."""
+    def ask(self, payload: bytes, seconds: float) -> Document | None:
+        """Send a request and return the response, or None on timeout. Raises ConnectionClosed."""
         try:
             self.socket.settimeout(seconds)
-            self.socket.sendall(words)
+            self.socket.sendall(payload)
         except TimeoutError:
             return None
         except OSError as error:
@@ -66,39 +66,39 @@ class Child(ChildProcess):
         return self._channel.receive(seconds)
 
     def first_word(self, seconds: float) -> Document | None:
-        """The message that the child sends once it has loaded; None if there is none yet. Raises ConnectionClosed."""
-        look = select.poll()
-        look.register(self.socket, select.POLLIN)
-        return self._channel.receive(seconds or 1.0) if look.poll(seconds * 1000) else None
+        """Return the child's post-load message, or None if it is still loading. Raises ConnectionClosed."""
+        poller = select.poll()
+        poller.register(self.socket, select.POLLIN)
+        return self._channel.receive(seconds or 1.0) if poller.poll(seconds * 1000) else None
 
     def let_go(self) -> None:
-        """Kill the child from any thread. A thread that waits for its answer gets ConnectionClosed."""
+        """Kill the child from any thread. A thread that is waiting for a response gets ConnectionClosed."""
         self._life.close()
 
     def end(self) -> str:
-        """Kill the child with its children, and describe how it ended."""
+        """Kill the child and its descendants, and return a description of its exit status."""
         self.kill(GRACE_SECONDS)
         self._descriptors.close()
         if (code := self.exit_code) is None:
-            return "signal 9 that the kernel has not delivered yet"
+            return "signal 9 (not yet delivered)"
         return f"exit code {code}" if code >= 0 else f"signal {-code}"
 
 
 def _scratch_file() -> IO[bytes]:
-    """In memory, so that it works on a full disk, unless this build of Python lacks `memfd_create`."""
+    """Create an in-memory file, which works on a full disk. Falls back to disk if `memfd_create` is unavailable."""
     if hasattr(os, "memfd_create"):
         return os.fdopen(os.memfd_create("rmctl-plugins"), "r+b")
     return tempfile.TemporaryFile(prefix="rmctl-plugins-")
 
 
 def _log_output(output: IO[bytes]) -> None:
-    """Log the output of the child, up to MOST_LINES lines."""
+    """Log the child's output, up to the line limit."""
     with output:
         for _ in range(MOST_LINES):
             line = output.readline(MOST_TEXT)
             if not line:
                 return
-            log.info("a plugin printed", text=readable(line.decode(errors="replace").rstrip("\n")))
-        log.warning("a plugin prints too much: the rest is dropped", lines=MOST_LINES)
+            log.info("plugin output", text=readable(line.decode(errors="replace").rstrip("\n")))
+        log.warning("plugin output limit reached; discarding the rest", lines=MOST_LINES)
         while output.read(65536):
             pass

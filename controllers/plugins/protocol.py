@@ -1,4 +1,4 @@
-"""The questions to the plugin process, and the checks of its answers."""
+"""The requests sent to the plugin process, and validation of its responses."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ from rmctl.resources.canonical_json import Document
 
 SIZE = struct.Struct(">I")
 Rule = tuple[str, str]
-"""The kind of a rule (filter, scorer, picker or admit) and its name; for admit the id of the plugin."""
+"""A rule's kind (filter, scorer, picker or admit) and name. For admit, the name is the plugin id."""
 
 
 class NodeAnswer(NamedTuple):
-    """The answer about a node: the rule that refuses it and why, or the scores by scorer, up to SCALE."""
+    """The result for one node: either the rejecting rule and its reason, or each scorer's score from 0 to SCALE."""
 
     refused: str | None
     why: str = ""
     scores: Mapping[str, int] = {}
 
 
-def parse_answer(said: Document) -> NodeAnswer:
-    """Raises MalformedMessage."""
-    match said:
-        case {"refused": str(name), "why": str(why)}:
-            return NodeAnswer(name, readable(why))
-        case {"scores": dict(scores)} if all(type(one) is int and 0 <= one <= SCALE for one in scores.values()):
+def parse_answer(response: Document) -> NodeAnswer:
+    """Parse the response for a node. Raises MalformedMessage if it is invalid."""
+    match response:
+        case {"refused": str(name), "why": str(reason)}:
+            return NodeAnswer(name, readable(reason))
+        case {"scores": dict(scores)} if all(type(score) is int and 0 <= score <= SCALE for score in scores.values()):
             return NodeAnswer(None, scores=scores)
         case _:
-            raise MalformedMessage("an invalid answer about a node")
+            raise MalformedMessage("an invalid response for a node")
 
 
-def picks(said: Document) -> list[str] | None:
-    """None if the picker returned nothing valid. Raises MalformedMessage."""
-    match said:
-        case {"picks": list(ids)} if all(isinstance(one, str) for one in ids):
+def picks(response: Document) -> list[str] | None:
+    """Parse a picker's response. None means that it picked nothing valid. Raises MalformedMessage."""
+    match response:
+        case {"picks": list(ids)} if all(isinstance(device_id, str) for device_id in ids):
             return ids
         case {"picks": None}:
             return None
@@ -54,26 +54,26 @@ def picks(said: Document) -> list[str] | None:
             raise MalformedMessage("invalid picks")
 
 
-def admission(said: Document) -> str | None:
-    """Raises MalformedMessage."""
-    match said:
+def admission(response: Document) -> str | None:
+    """Return the rejection reason, or None if the request is admitted. Raises MalformedMessage."""
+    match response:
         case {"said": None}:
             return None
-        case {"said": str(why)}:
-            return readable(why)
+        case {"said": str(reason)}:
+            return readable(reason)
         case _:
-            raise MalformedMessage("an invalid answer about admission")
+            raise MalformedMessage("an invalid admission response")
 
 
 class Plan(NamedTuple):
-    """The request that the next questions are about, and the suspended rules."""
+    """The placement request that subsequent queries refer to, and the suspended rules."""
 
     request: Request
     away: frozenset[Rule]
 
 
 class AskAboutNode(NamedTuple):
-    """Ask all filters and scorers about a node."""
+    """Run all filters and scorers on a node."""
 
     node: NodeView
 
@@ -91,22 +91,22 @@ class Admit(NamedTuple):
 
 Question = AskAboutNode | Pick | Admit
 Asked = tuple[Plan | None, Question]
-"""The plan is only sent if it has changed."""
+"""The plan is sent only when it has changed."""
 
 
-def pack_question(asked: Asked) -> bytes:
-    """Read-only views arrive as plain dictionaries."""
+def pack_question(message: Asked) -> bytes:
+    """Serialize a query with a length prefix. Read-only mappings arrive as plain dictionaries."""
     body = BytesIO()
     pickler = pickle.Pickler(body, pickle.HIGHEST_PROTOCOL)
     pickler.dispatch_table = _TABLE
-    pickler.dump(asked)
+    pickler.dump(message)
     return SIZE.pack(body.tell()) + body.getvalue()
 
 
-def read(end: socket.socket) -> Asked | None:
-    """The next question; None if the server has closed the connection."""
-    head = _exactly(end, SIZE.size)
-    body = None if head is None else _exactly(end, SIZE.unpack(head)[0])
+def read(sock: socket.socket) -> Asked | None:
+    """Read the next query. Returns None if the server has closed the connection."""
+    header = _read_exactly(sock, SIZE.size)
+    body = None if header is None else _read_exactly(sock, SIZE.unpack(header)[0])
     return None if body is None else pickle.loads(body)  # noqa: S301  only the server writes to this socket
 
 
@@ -124,28 +124,28 @@ def describe_plugins(plugins: Sequence[Plugin]) -> list[Document]:
 
 
 def rules_of(listing: Sequence[Document]) -> tuple[Rule, ...]:
-    """The rules in the order by which both sides number them."""
-    found: list[Rule] = []
+    """Return the rules in the order that both processes use to number them."""
+    rules: list[Rule] = []
     for plugin in listing:
-        found += [("filter", name) for name in plugin["filters"]]
-        found += [("scorer", name) for name, _ in plugin["scorers"]]
-        found += [("picker", name) for name in plugin["pickers"]]
-        found += [("admit", plugin["id"])] if plugin["admit"] else []
-    return tuple(dict.fromkeys(found))
+        rules += [("filter", name) for name in plugin["filters"]]
+        rules += [("scorer", name) for name, _ in plugin["scorers"]]
+        rules += [("picker", name) for name in plugin["pickers"]]
+        rules += [("admit", plugin["id"])] if plugin["admit"] else []
+    return tuple(dict.fromkeys(rules))
 
 
-def _exactly(end: socket.socket, size: int) -> bytes | None:
-    found = bytearray()
-    while len(found) < size:
-        some = end.recv(size - len(found))
-        if not some:
+def _read_exactly(sock: socket.socket, size: int) -> bytes | None:
+    buffer = bytearray()
+    while len(buffer) < size:
+        chunk = sock.recv(size - len(buffer))
+        if not chunk:
             return None
-        found += some
-    return bytes(found)
+        buffer += chunk
+    return bytes(buffer)
 
 
-def _plain(view: MappingProxyType[Any, Any]) -> tuple[Any, ...]:
+def _reduce_mapping_proxy(view: MappingProxyType[Any, Any]) -> tuple[Any, ...]:
     return dict, (view.copy(),)
 
 
-_TABLE = {**copyreg.dispatch_table, MappingProxyType: _plain}
+_TABLE = {**copyreg.dispatch_table, MappingProxyType: _reduce_mapping_proxy}

@@ -1,4 +1,4 @@
-"""The process that loads the placer's plugins and answers the questions of the server."""
+"""The child process that loads placement plugins and serves the server's queries."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.validation import Invalid
 
 Mark = Callable[[int], None]
-"""Records the number of the running rule where the server can read it; 0 if none runs."""
+"""Records the running rule's number where the server can read it. 0 means that no rule is running."""
 
 
 class Desk:
-    """Answers questions with the rules of the plugins, and marks each rule while it runs."""
+    """Handles queries by calling the plugins' rules, recording which rule is running."""
 
     def __init__(self, plugins: Sequence[Plugin], mark: Mark) -> None:
         numbers = {rule: number for number, rule in enumerate(rules_of(describe_plugins(plugins)), 1)}
@@ -44,66 +44,66 @@ class Desk:
         self._plan: Plan | None = None
         self._run = PluginRun(())
 
-    def answer(self, asked: Asked) -> Document:
-        plan, question = asked
+    def answer(self, message: Asked) -> Document:
+        plan, query = message
         if plan is not None:
             self._plan = plan
             self._run = PluginRun([_without(plugin, plan.away) for plugin in self._plugins])
         assert self._plan is not None
         request, run = self._plan.request, self._run
         run.forget()
-        match question:
+        match query:
             case AskAboutNode(node):
-                refused = run.refusal(request, node)
-                if refused is None:
+                rejection = run.refusal(request, node)
+                if rejection is None:
                     return {"scores": {name: run.score(name, request, node) for name in run.scorers}}
-                return {"refused": refused[0], "why": refused[1]}
-            case Pick(kind, node, able, count):
+                return {"refused": rejection[0], "why": rejection[1]}
+            case Pick(kind, node, eligible, count):
                 try:
-                    return {"picks": list(run.pick(kind, request, node, able, count))}
+                    return {"picks": list(run.pick(kind, request, node, eligible, count))}
                 except PluginFailed:
                     return {"picks": None}
             case Admit(plugin):
-                rule = next(one.admit for one in self._plugins if one.id == plugin)
+                rule = next(candidate.admit for candidate in self._plugins if candidate.id == plugin)
                 assert rule is not None
                 try:
                     return {"said": contained(as_reason, rule, sealed_request(request))}
-                except PluginFailed as failed:
-                    return {"said": str(failed)}
+                except PluginFailed as error:
+                    return {"said": str(error)}
 
 
 def _marking(plugin: Plugin, numbers: dict[Rule, int], mark: Mark) -> Plugin:
     def marked(kind: str, name: str, rule: Callable[..., object]) -> Callable[..., object]:
         number = numbers[kind, name]
 
-        def asked(*arguments: Any) -> object:
+        def call(*arguments: Any) -> object:
             mark(number)
             return rule(*arguments)
 
-        return asked
+        return call
 
     return replace(
         plugin,
         filters={name: marked("filter", name, rule) for name, rule in plugin.filters.items()},
-        scorers=tuple(replace(one, score=marked("scorer", one.id, one.score)) for one in plugin.scorers),
+        scorers=tuple(replace(scorer, score=marked("scorer", scorer.id, scorer.score)) for scorer in plugin.scorers),
         pickers={kind: marked("picker", kind, rule) for kind, rule in plugin.pickers.items()},
         admit=None if plugin.admit is None else marked("admit", plugin.id, plugin.admit),
     )
 
 
-def _without(plugin: Plugin, away: frozenset[Rule]) -> Plugin:
+def _without(plugin: Plugin, suspended: frozenset[Rule]) -> Plugin:
     return replace(
         plugin,
-        filters={name: rule for name, rule in plugin.filters.items() if ("filter", name) not in away},
-        scorers=tuple(one for one in plugin.scorers if ("scorer", one.id) not in away),
+        filters={name: rule for name, rule in plugin.filters.items() if ("filter", name) not in suspended},
+        scorers=tuple(scorer for scorer in plugin.scorers if ("scorer", scorer.id) not in suspended),
     )
 
 
 def _die_with(life: int) -> None:
-    """Let the kernel kill this process once the server has closed the other end of the pipe.
+    """Have the kernel kill this process when the server closes its end of the pipe.
 
-    A thread could not do that, since code in C can block all threads. A parent-death signal would come too early: with
-    the end of the thread that started this process.
+    A watchdog thread would not work, because C code can block all threads. A parent-death signal would fire too early,
+    when the thread that started this process exits.
     """
     fcntl.fcntl(life, fcntl.F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(life, fcntl.F_SETOWN, os.getpid())
@@ -114,33 +114,33 @@ def _die_with(life: int) -> None:
 
 def main(argv: list[str]) -> None:
     """The arguments are `LIFE_FD MARK_FD [FILE…]`."""
-    end, arguments = connect_to_parent(argv)
-    life, note = map(int, arguments[:2])
-    for descriptor in (life, note):
+    sock, arguments = connect_to_parent(argv)
+    life, mark_fd = map(int, arguments[:2])
+    for descriptor in (life, mark_fd):
         os.set_inheritable(descriptor, False)
     _die_with(life)
     for name in OURS:
         os.environ.pop(name, None)
     pid = os.getpid()
-    channel = Channel(end)
+    channel = Channel(sock)
 
     def mark(number: int) -> None:
-        os.pwrite(note, number.to_bytes(4, "big"), 0)
+        os.pwrite(mark_fd, number.to_bytes(4, "big"), 0)
 
     try:
         plugins = load(sources(arguments[2:]), lambda number: mark(number + 1))
     except Invalid as invalid:
-        channel.send({"unusable": [[one.path, one.message] for one in invalid.errors]})
+        channel.send({"unusable": [[error.path, error.message] for error in invalid.errors]})
         return
     mark(0)
     channel.send({"plugins": describe_plugins(plugins)})
-    desk = Desk(plugins, mark)
-    while (asked := read(end)) is not None:
-        said = desk.answer(asked)
+    handler = Desk(plugins, mark)
+    while (message := read(sock)) is not None:
+        response = handler.answer(message)
         if os.getpid() != pid:
-            os._exit(0)  # a rule has forked this process: only the original one answers
+            os._exit(0)  # a rule forked this process, and only the parent may respond
         mark(0)
-        channel.send(said)
+        channel.send(response)
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""The providers through which effects are observed and carried out."""
+"""The providers that observe and apply effects."""

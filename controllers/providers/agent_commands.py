@@ -1,14 +1,14 @@
-"""The commands to an agent, and how each is read from the request of its effect.
+"""The commands sent to agents, and their construction from effect requests.
 
-The request of a StartJob or PrepareJob is a `StartRequest`. That of a StartPreparedJob holds `instance`; that of a
-StopJob holds `instance` and, where it is not the job's own, `graceSeconds`.
+StartJob and PrepareJob requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A StopJob request
+contains `instance`, plus `graceSeconds` if it overrides the job's grace period.
 
-The requests PauseOutput, ApplyPosition and ResumeOutput hold `instance` and `move`, the number of the move.
-The `payload` of the first is the text of the target, that of the second the position of the source.
+PauseOutput, ApplyPosition and ResumeOutput requests contain `instance` and `move`, the move's number. The `payload` is
+the target's message for PauseOutput, and the source's position for ApplyPosition.
 
-A WriteFiles request holds `instance`, `files` as in the spec of a job, and the name of the `signal`.
+A WriteFiles request contains `instance`, `files` in the same form as the job spec, and the `signal` name.
 
-A PullImage request holds `image`; for a job also its `project`, the `login` as secret and key, and `always`.
+A PullImage request contains `image`. For a job, it also has `project`, `login` (a secret and key) and `always`.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ PLACEMENT_FIELDS = {
     "history_generation",
     "image_digest",
 }
-"""The fields of a job's spec that a start omits, so that changing them leaves its fingerprint as it is."""
+"""Job spec fields that are omitted from a start request, so that changing them does not alter its fingerprint."""
 
 
 @dataclass(frozen=True)
 class File:
-    """A file of a job. With `fill`, the node replaces the references in its text."""
+    """A job's file. If `fill` is set, the node substitutes the references in its text."""
 
     path: str
     text: str = field(repr=False)
@@ -63,28 +63,28 @@ class File:
 
 @dataclass(frozen=True)
 class StartRequest:
-    """The recorded part of a start. It names secrets and files, and holds none of their contents."""
+    """The stored part of a start command. It references secrets and files, but does not include their contents."""
 
     project: str
     job: str
-    """BUNDLE.ROLE.JOB"""
+    """In the form BUNDLE.ROLE.JOB."""
     job_uid: str
     instance: str
     instance_key: str
     attempt: int
     spec: JobSpec
     devices: tuple[str, ...] = ()
-    """The ids of its devices, in the order in which the spec requests them."""
+    """The ids of the assigned devices, in the order that the spec requests them."""
     gpu_index: int | None = None
-    """The position of its first GPU among those of the node."""
+    """The index of the job's first GPU on the node."""
     takes_over: bool = False
-    """It produces no output until another instance has handed over."""
+    """True if the instance must not produce output until another instance has handed over."""
     pulled: bool = False
-    """The node has just pulled the image for this run."""
+    """True if the node has just pulled the image for this run."""
     image_digest: str = ""
-    """The version of the image that it must run."""
+    """The image digest that the instance must run."""
     run_time: str = ""
-    """When the run of a cron job was due."""
+    """The scheduled time of a cron run."""
 
     def to_document(self) -> Document:
         """Defaults are omitted, so a new field does not change the fingerprint of existing effects."""
@@ -100,16 +100,16 @@ _START_FIELDS = [(to_camel(slot.name), slot) for slot in fields(StartRequest)]
 
 @dataclass(frozen=True, kw_only=True)
 class StartJob(StartRequest):
-    """A start as it is sent: the request, and the contents of the secrets and files that it names."""
+    """The start command as sent: the stored request, plus the contents of its secrets and files."""
 
     effect: str
     fingerprint: str
     prepare: bool = False
-    """Admit the instance and hold its capacity, but start it only on StartPrepared."""
+    """Admit the instance and hold its capacity, but do not start it until StartPrepared."""
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The values of the spec's `secretEnv`."""
     login: str = field(default="", repr=False)
-    """USER:PASSWORD for the image's registry, if the job names a secret for it."""
+    """USER:PASSWORD for the image's registry, if the job has a login secret."""
     files: tuple[File, ...] = ()
 
     @property
@@ -118,7 +118,7 @@ class StartJob(StartRequest):
 
     @property
     def parameters(self) -> dict[str, str]:
-        """Texts as they are, numbers and booleans as JSON writes them."""
+        """The parameters as strings, with numbers and booleans formatted as JSON."""
         return {
             name: value if isinstance(value, str) else json.dumps(_whole(value))
             for name, value in self.spec.parameters.items()
@@ -127,7 +127,7 @@ class StartJob(StartRequest):
 
 @dataclass(frozen=True)
 class StartPrepared:
-    """Let an instance begin that was prepared before."""
+    """Start a previously prepared instance."""
 
     effect: str
     fingerprint: str
@@ -136,7 +136,7 @@ class StartPrepared:
 
 @dataclass(frozen=True)
 class StopJob:
-    """`grace_seconds` None: the instance's own."""
+    """Stop an instance. If `grace_seconds` is None, the instance's own grace period applies."""
 
     effect: str
     fingerprint: str
@@ -146,7 +146,7 @@ class StopJob:
 
 @dataclass(frozen=True)
 class ForgetJob:
-    """The job is gone: its folder on the node goes too."""
+    """Remove a deleted job's directory from the node."""
 
     effect: str
     fingerprint: str
@@ -157,7 +157,7 @@ class ForgetJob:
 
 @dataclass(frozen=True)
 class ExecJob:
-    """One command beside a living instance. No effect: `effect` only finds the answer."""
+    """Run a command alongside a running instance. This is not an effect: `effect` only correlates the response."""
 
     effect: str
     instance: str
@@ -169,10 +169,10 @@ class ExecJob:
 
 @dataclass(frozen=True)
 class Handover:
-    """A step of a handover between two instances of a job.
+    """One step of a handover between two instances of a job.
 
-    `pause` stops the output of the source, and its answer is the position. `apply` starts the output of the target
-    there. `resume` tells the source that the move is over.
+    `pause` stops the source's output and returns its position. `apply` starts the target's output at that position.
+    `resume` notifies the source that the move has ended.
     """
 
     effect: str
@@ -185,7 +185,7 @@ class Handover:
 
 @dataclass(frozen=True)
 class WriteFiles:
-    """Write the texts of a running instance again, and send it a signal. `files` are all of them."""
+    """Rewrite a running instance's text files and send it a signal. `files` is the complete set."""
 
     effect: str
     fingerprint: str
@@ -196,22 +196,22 @@ class WriteFiles:
 
 @dataclass(frozen=True)
 class PullImage:
-    """Pull an image in the background, unless the node holds it."""
+    """Pull an image in the background, unless the node already has it."""
 
     effect: str
     fingerprint: str
     image: str
     login: str = field(default="", repr=False)
-    """As in StartJob."""
+    """USER:PASSWORD for the image's registry, as in StartJob."""
     always: bool = False
-    """Ask the registry even if the node holds the image."""
+    """Contact the registry even if the node already has the image."""
 
 
 @dataclass(frozen=True)
 class ReadOutput:
-    """Part of the output of one instance, or the list of the instances that have output. No effect, as ExecJob.
+    """Read part of an instance's output, or list the instances that have output. Like ExecJob, this is not an effect.
 
-    `position` is where the part before ended. Without one it begins at `since`, or so much before the end.
+    Reading continues at `position`. Without one, it starts at `since`, or `last_lines` or `last_bytes` before the end.
     """
 
     effect: str
@@ -238,7 +238,7 @@ def start_of(
     login: str = "",
     prepare: bool = False,
 ) -> StartJob:
-    """Raises KeyError or ValueError for a request of another shape."""
+    """Build the start command for an effect. Raises KeyError or ValueError if the request is malformed."""
     request = effect.request
     values = {slot.name: request[key] for key, slot in _START_FIELDS if key in request or slot.default is MISSING}
     values |= {name: tuple(value) for name, value in values.items() if isinstance(value, list)}

@@ -1,4 +1,4 @@
-"""The agents as a provider: their connections, and the driver that starts and stops jobs through them."""
+"""The agent provider: the connection registry, and the driver that starts and stops jobs through agents."""
 
 from __future__ import annotations
 
@@ -44,86 +44,86 @@ from rmctl.resources.resource import Resource
 
 START, STOP = "StartJob", "StopJob"
 PREPARE, BEGIN = "PrepareJob", "StartPreparedJob"
-"""The start in two steps: the first reserves capacity and ports, the second starts the process."""
+"""A two-phase start: the first step reserves capacity and ports, and the second starts the process."""
 PAUSE, APPLY, RESUME = "PauseOutput", "ApplyPosition", "ResumeOutput"
-"""The steps of a handover, in which one instance of a job goes on with the output of another one."""
+"""The steps of a handover, in which one instance of a job takes over another's output."""
 HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
 WRITE = "WriteFiles"
 PULL = "PullImage"
-"""The agent answers at once: `Deferred` with the progress until the node holds the image."""
+"""The agent responds immediately, returning `Deferred` with the progress until the node has the image."""
 ANSWER_SECONDS = 20.0
 ABSENT_SECONDS = 5.0
-"""Delay before the next try on a disconnected node. When it connects again, waiting effects are due at once."""
+"""The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
 SECRET_SECONDS = 5.0
-"""Delay before a start checks again for a missing secret."""
+"""The retry delay for a start that is missing a secret."""
 MAX_SECRET_BYTES = 1024 * 1024
-"""The limit for all secrets of a job together. Linux allows about 2 MiB for a command and its environment."""
+"""The combined limit for a job's secrets. Linux allows about 2 MiB for a command and its environment."""
 SECRETS_TOO_LARGE = (
-    "secretEnv: its values have {size} bytes, and at most 1048576 fit into an environment; name each secret once, or "
-    "let the job read a file"
+    "secretEnv: the values total {size} bytes, which exceeds the environment limit of 1048576; reference each secret "
+    "only once, or have the job read a file"
 )
 BEYOND: Mapping[str, frozenset[str]] = {
     START: frozenset({"starting"}),
     PREPARE: frozenset(),
     BEGIN: frozenset({"prepared", "starting"}),
 }
-"""States of an instance in which an effect has not happened yet, by effect kind."""
+"""For each effect kind, the instance states in which the effect has not been applied yet."""
 ENDING = frozenset({"stopping", "exited"})
 ENDED = frozenset({"terminated", "released"})
-"""Phases of a node that does not exist any more."""
-DISCONNECTED = Unknown("the stream ended before the answer came")
+"""The phases of a node that no longer exists."""
+DISCONNECTED = Unknown("the stream closed before a response arrived")
 
 Secrets = Callable[[str, str, str], str | None]
-"""(project, secret, key) to value."""
+"""Returns the value for (project, secret, key)."""
 
 
 Answered = Callable[[Answer], None]
 
 
 class Promise(Protocol):
-    """A pending answer. `result` raises TimeoutError if there is none in time."""
+    """A pending response. `result` raises TimeoutError if it does not arrive in time."""
 
-    def set_result(self, answer: Answer, /) -> None: ...
+    def set_result(self, response: Answer, /) -> None: ...
     def result(self, timeout: float | None = None, /) -> Answer: ...
 
 
 class Stream(Protocol):
-    """An open stream to one node. Both methods are thread-safe and do not block."""
+    """An open stream to one node. Both methods are thread-safe and non-blocking."""
 
     def deliver(self, command: Command) -> None: ...
     def close(self, reason: str) -> None: ...
 
 
 class Connections:
-    """The open streams to agents, and the commands that wait for an answer. Thread-safe."""
+    """The open agent streams and their in-flight commands. Thread-safe."""
 
     def __init__(self, promise: Callable[[], Promise] = Future) -> None:
         self._promise = promise
         self._lock = threading.Lock()
         self._streams: dict[str, Stream] = {}
-        self._waiting: dict[tuple[str, str], Answered] = {}
+        self._callbacks: dict[tuple[str, str], Answered] = {}
         self._unanswered: dict[str, set[str]] = {}
-        self._returning: set[str] = set()
+        self._reconnecting: set[str] = set()
 
     def register(self, node: str, stream: Stream) -> None:
-        """Send commands for this node through this stream from now on, and close an older one."""
+        """Route the node's commands through this stream, and close its previous stream."""
         with self._lock:
-            older = self._streams.get(node)
-            self._returning.discard(node)
+            previous = self._streams.get(node)
+            self._reconnecting.discard(node)
             self._streams[node] = stream
-            lost = self._drop_waiting(node)
-        if older is not None:
-            older.close("the node has connected again")
-        _fail(lost)
+            callbacks = self._pop_callbacks(node)
+        if previous is not None:
+            previous.close("the node has reconnected")
+        _fail(callbacks)
 
     def unregister(self, node: str, stream: Stream) -> bool:
-        """Fail the commands that wait for the stream. False if the node has another stream by now."""
+        """Remove the stream and fail its in-flight commands. Returns False if it has already been replaced."""
         with self._lock:
             if self._streams.get(node) is not stream:
                 return False
             del self._streams[node]
-            lost = self._drop_waiting(node)
-        _fail(lost)
+            callbacks = self._pop_callbacks(node)
+        _fail(callbacks)
         return True
 
     def connected(self, node: str) -> bool:
@@ -131,100 +131,101 @@ class Connections:
             return node in self._streams
 
     def unanswered(self, node: str, effect: str) -> bool:
-        """Whether the command was sent on the present stream and has no answer yet."""
+        """Return True if the command was sent on the current stream and is still awaiting a response."""
         with self._lock:
             return effect in self._unanswered.get(node, ())
 
     def send(self, node: str, command: Command, *, seconds: float = ANSWER_SECONDS) -> Answer:
-        """Send a command and wait for the answer, the end of the stream, or the timeout."""
-        answer = self._promise()
-        refusal = self.post(node, command, answer.set_result)
-        if refusal is not None:
-            return refusal
+        """Send a command and wait until the node responds, the stream closes, or the timeout expires."""
+        promise = self._promise()
+        failure = self.post(node, command, promise.set_result)
+        if failure is not None:
+            return failure
         try:
-            return answer.result(seconds)
+            return promise.result(seconds)
         except TimeoutError:
-            return self.give_up(node, command.effect, seconds) or answer.result(0.0)
+            return self.give_up(node, command.effect, seconds) or promise.result(0.0)
 
-    def post(self, node: str, command: Command, answered: Answered) -> Answer | None:
-        """Send a command. Returns an answer if it was not sent, else calls `answered` once: with the node's, or when
-        the stream ends.
+    def post(self, node: str, command: Command, on_response: Answered) -> Answer | None:
+        """Send a command without blocking. Returns a result immediately if the command could not be sent.
+
+        Otherwise, the callback is called exactly once: when the node responds, or when the stream closes.
         """
         key = (node, command.effect)
         with self._lock:
             stream = self._streams.get(node)
-            if node in self._returning:
-                return Deferred(f"{node} is connecting again", ABSENT_SECONDS)
+            if node in self._reconnecting:
+                return Deferred(f"{node} is reconnecting", ABSENT_SECONDS)
             if stream is None:
                 return Deferred(f"{node} is not connected", ABSENT_SECONDS)
-            if key in self._waiting:
+            if key in self._callbacks:
                 return Unknown("a command for this effect is already in flight")
-            self._waiting[key] = answered
+            self._callbacks[key] = on_response
             self._unanswered.setdefault(node, set()).add(command.effect)
             stream.deliver(command)
         return None
 
     def give_up(self, node: str, effect: str, seconds: float) -> Answer | None:
-        """Wait no longer for the answer to a command, after so many seconds. None if it has come meanwhile."""
+        """Time out a command after it has waited for `seconds`. Returns None if its response has already arrived."""
         with self._lock:
-            waiting = self._waiting.pop((node, effect), None)
-        return None if waiting is None else Unknown(f"{node} has not answered within {format_duration(seconds)}")
+            callback = self._callbacks.pop((node, effect), None)
+        return None if callback is None else Unknown(f"{node} did not respond within {format_duration(seconds)}")
 
     def tell(self, node: str, command: Command) -> None:
-        """Send a command without waiting for an answer. Does nothing if the node is not connected."""
+        """Send a command without waiting for a response. A no-op if the node is not connected."""
         with self._lock:
             stream = self._streams.get(node)
         if stream is not None:
             stream.deliver(command)
 
-    def settle(self, node: str, effect: str, answer: Answer) -> bool:
-        """Deliver a node's answer; False if the command does not wait any more."""
+    def settle(self, node: str, effect: str, response: Answer) -> bool:
+        """Deliver a node's response. Returns False if the command is no longer waiting for one."""
         with self._lock:
             self._unanswered.get(node, set()).discard(effect)
-            waiting = self._waiting.pop((node, effect), None)
-        if waiting is None:
+            callback = self._callbacks.pop((node, effect), None)
+        if callback is None:
             return False
-        waiting(answer)
+        callback(response)
         return True
 
     def close(self, reason: str) -> None:
-        """Close every stream, and send no more commands until the nodes connect again."""
+        """Close all streams, and hold back commands until the nodes reconnect."""
         with self._lock:
             streams = list(self._streams.values())
-            self._returning |= self._streams.keys()
+            self._reconnecting |= self._streams.keys()
         for stream in streams:
             stream.close(reason)
 
     def close_one(self, node: str, reason: str) -> None:
-        """Like `close`, for one node."""
+        """Close one node's stream, and hold back its commands until it reconnects."""
         with self._lock:
             stream = self._streams.get(node)
             if stream is not None:
-                self._returning.add(node)
+                self._reconnecting.add(node)
         if stream is not None:
             stream.close(reason)
 
-    def _drop_waiting(self, node: str) -> list[Answered]:
+    def _pop_callbacks(self, node: str) -> list[Answered]:
         self._unanswered.pop(node, None)
-        return [self._waiting.pop(key) for key in list(self._waiting) if key[0] == node]
+        return [self._callbacks.pop(key) for key in list(self._callbacks) if key[0] == node]
 
 
-def _fail(lost: list[Answered]) -> None:
-    for answered in lost:
-        answered(DISCONNECTED)
+def _fail(callbacks: list[Answered]) -> None:
+    for callback in callbacks:
+        callback(DISCONNECTED)
 
 
 class AgentDriver:
-    """Starts and stops jobs through the agents. Their state comes from the reports in the store."""
+    """Starts and stops jobs through agents, and observes them through the agent reports in the store."""
 
     provider = "agents"
     creates = frozenset({START, PREPARE, BEGIN, PULL})
     safe: Mapping[str, Safety] = MappingProxyType(
         {**dict.fromkeys((START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE), "token"), PULL: "condition"}
     )
-    """An agent records every command by the effect's id, or by the number of the move, and repeats its first answer.
+    """Agents deduplicate commands by effect id or move number, and replay their first response.
 
-    It does not pull an image that it holds.
+    They also skip pulling an image that they already have.
     """
 
     def __init__(
@@ -241,47 +242,49 @@ class AgentDriver:
         self.answer_seconds = seconds
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
-        """Judge by the agent's reports. Unknown while the node is silent, Absent once its instances are given up."""
+        """Observe from the agent's reports. Unknown while the node is unresponsive; Absent once it is written off."""
         if effect.kind == PULL:
-            return Absent()  # asking again does no harm, and tells
-        found = _instance(effect, reader)
-        if effect.kind in BEYOND and found is not None and found.state not in BEYOND[effect.kind]:
-            return Applied(found.id, _about(found))
-        if effect.kind == STOP and found is not None and found.state in ENDING:
-            return Applied(found.id)
-        if effect.kind in (RESUME, WRITE) and found is not None and not found.alive:
-            return Applied(found.id)
+            return Absent()  # resending is harmless, and reports the progress
+        instance = _instance(effect, reader)
+        if effect.kind in BEYOND and instance is not None and instance.state not in BEYOND[effect.kind]:
+            return Applied(instance.id, _detail(instance))
+        if effect.kind == STOP and instance is not None and instance.state in ENDING:
+            return Applied(instance.id)
+        if effect.kind in (RESUME, WRITE) and instance is not None and not instance.alive:
+            return Applied(instance.id)
         if not self._connections.connected(effect.target):
             node = reader.find(Ref("node", effect.target))
             if node is None and effect.kind in (STOP, RESUME):
                 return Applied(effect.request["instance"])
             if node is None:
                 return Rejected(f"{effect.target} was deleted", CANCELLED)
-            return Absent() if _given_up(effect, node, reader) else Unknown(f"{effect.target} is silent")
+            return Absent() if _is_abandoned(effect, node, reader) else Unknown(f"{effect.target} is not responding")
         if self._connections.unanswered(effect.target, effect.id):
-            return Unknown(f"{effect.target} has not answered yet")
-        if effect.kind == STOP and found is None:
+            return Unknown(f"{effect.target} has not responded yet")
+        if effect.kind == STOP and instance is None:
             return Applied(effect.request["instance"])
         if effect.kind in (*HANDOVERS, WRITE):
             return Absent()
-        starting = found is not None and (effect.kind == START or found.state == "starting")
+        starting = instance is not None and (effect.kind == START or instance.state == "starting")
         if starting and effect.kind != STOP:
-            return Unknown(f"{effect.target} is still working on it")
+            return Unknown(f"{effect.target} is still starting the instance")
         return Absent()
 
     def apply(self, effect: EffectRecord) -> Answer:
-        """Send one command and wait for the answer. The node carries it out once, even if it is sent again."""
+        """Send one command and wait for the response. The node executes it only once, even if it is resent."""
         command = self._command(effect)
         if isinstance(command, Deferred | Rejected):
             return command
-        return _about_effect(effect, self._connections.send(effect.target, command, seconds=self.answer_seconds))
+        return _with_reference(effect, self._connections.send(effect.target, command, seconds=self.answer_seconds))
 
-    def post(self, effect: EffectRecord, answered: Answered) -> Answer | None:
-        """Like `apply`, without waiting: see `PostingDriver`."""
+    def post(self, effect: EffectRecord, on_response: Answered) -> Answer | None:
+        """Like `apply`, but without blocking. See `PostingDriver`."""
         command = self._command(effect)
         if isinstance(command, Deferred | Rejected):
             return command
-        return self._connections.post(effect.target, command, lambda answer: answered(_about_effect(effect, answer)))
+        return self._connections.post(
+            effect.target, command, lambda response: on_response(_with_reference(effect, response))
+        )
 
     def give_up(self, effect: EffectRecord) -> Answer | None:
         return self._connections.give_up(effect.target, effect.id, self.answer_seconds)
@@ -296,8 +299,8 @@ class AgentDriver:
                     size = sum(len(value.encode()) for value in secrets.values())
                     if size > MAX_SECRET_BYTES:
                         return Rejected(SECRETS_TOO_LARGE.format(size=size), INVALID_SPEC)
-                    where = (effect.request["spec"].get("container") or {}).get("login")
-                    login = self._login(effect, where)
+                    login_secret = (effect.request["spec"].get("container") or {}).get("login")
+                    login = self._login(effect, login_secret)
                     if isinstance(login, Deferred):
                         return login
                     files = self._files(effect)
@@ -309,7 +312,9 @@ class AgentDriver:
                 case "StopJob":
                     return stop_of(effect)
                 case "WriteFiles":
-                    files = files_of(effect.request, self._texts, lambda _field, _where: "")  # its secrets stay
+                    files = files_of(
+                        effect.request, self._texts, lambda _field, _secret_key: ""
+                    )  # secrets are unchanged
                     return files if isinstance(files, Deferred) else write_of(effect, files)
                 case "PullImage":
                     login = self._login(effect, effect.request.get("login"))
@@ -325,49 +330,53 @@ class AgentDriver:
                 case other:
                     return Rejected(f"agents do not support the effect {other}", UNSUPPORTED)
         except (KeyError, ValueError) as error:
-            return Rejected(f"the request cannot be read: {error}", INVALID_SPEC)
+            return Rejected(f"invalid request: {error}", INVALID_SPEC)
 
     def _files(self, effect: EffectRecord) -> tuple[File, ...] | Deferred | Rejected:
-        files = files_of(effect.request, self._texts, lambda field, where: self._secret_value(effect, field, where))
+        files = files_of(
+            effect.request, self._texts, lambda field, secret_key: self._secret_value(effect, field, secret_key)
+        )
         if isinstance(files, Deferred):
             return files
         excess = sum(len(file.text.encode()) for file in files if file.secret) - MAX_SECRET_BYTES
         if excess > 0:
-            return Rejected(f"files: its secrets are {excess} bytes larger than {MAX_SECRET_BYTES}", INVALID_SPEC)
+            return Rejected(
+                f"files: the secrets exceed the {MAX_SECRET_BYTES}-byte limit by {excess} bytes", INVALID_SPEC
+            )
         return files
 
     def _secret_values(self, effect: EffectRecord) -> dict[str, str] | Deferred:
         values = {}
-        for name, where in effect.request["spec"].get("secretEnv", {}).items():
-            value = self._secret_value(effect, f"secretEnv.{name}", where)
+        for name, secret_key in effect.request["spec"].get("secretEnv", {}).items():
+            value = self._secret_value(effect, f"secretEnv.{name}", secret_key)
             if isinstance(value, Deferred):
                 return value
             values[name] = value
         return values
 
-    def _login(self, effect: EffectRecord, where: Mapping[str, str] | None) -> str | Deferred:
-        """USER:PASSWORD for the registry, empty if the job names no secret for it."""
-        return "" if where is None else self._secret_value(effect, "container.login", where)
+    def _login(self, effect: EffectRecord, secret_key: Mapping[str, str] | None) -> str | Deferred:
+        """Return USER:PASSWORD for the registry, or an empty string if the job has no login secret."""
+        return "" if secret_key is None else self._secret_value(effect, "container.login", secret_key)
 
-    def _secret_value(self, effect: EffectRecord, field: str, where: Mapping[str, str]) -> str | Deferred:
-        project, secret, key = effect.request["project"], where["secret"], where["key"]
+    def _secret_value(self, effect: EffectRecord, field: str, secret_key: Mapping[str, str]) -> str | Deferred:
+        project, secret, key = effect.request["project"], secret_key["secret"], secret_key["key"]
         value = self._secrets(project, secret, key) if self._secrets is not None else None
         if value is not None:
             return value
         return Deferred(missing_secret(field, secret, key), SECRET_SECONDS)
 
 
-def _about_effect(effect: EffectRecord, answer: Answer) -> Answer:
-    """The answer of a node with the id of what the effect is about."""
-    if effect.kind == PAUSE or not isinstance(answer, Applied):
-        return answer
-    return Applied(effect.request["image" if effect.kind == PULL else "instance"], answer.detail)
+def _with_reference(effect: EffectRecord, response: Answer) -> Answer:
+    """Set an Applied response's reference to the instance or image that the effect targets."""
+    if effect.kind == PAUSE or not isinstance(response, Applied):
+        return response
+    return Applied(effect.request["image" if effect.kind == PULL else "instance"], response.detail)
 
 
-def _given_up(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReader) -> bool:
-    """Whether the effect on a disconnected node no longer counts. Under `hold` and `stop` an instance may be kept."""
+def _is_abandoned(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReader) -> bool:
+    """Return True if an effect on a disconnected node can be abandoned. `hold` and `stop` may retain an instance."""
     if node.spec.provider != "agent" and node.status.boot_id is None:
-        return True  # its machine has never booted
+        return True  # the cloud instance never booted
     if node.status.phase != "lost":
         return node.status.phase in ENDED
     job = reader.find(effect.owner)
@@ -378,9 +387,9 @@ def _given_up(effect: EffectRecord, node: Resource[Any, Any], reader: FleetReade
 
 
 def _instance(effect: EffectRecord, reader: FleetReader) -> Instance | None:
-    wanted = effect.request["instance"]
-    return next((found for found in reader.instances(uid=effect.uid) if found.id == wanted), None)
+    instance_id = effect.request["instance"]
+    return next((instance for instance in reader.instances(uid=effect.uid) if instance.id == instance_id), None)
 
 
-def _about(found: Instance) -> dict[str, int]:
-    return {} if found.pid is None else {"pid": found.pid}
+def _detail(instance: Instance) -> dict[str, int]:
+    return {} if instance.pid is None else {"pid": instance.pid}

@@ -1,4 +1,4 @@
-"""Git worktrees of a clone on this machine: seen, made at a commit, and removed."""
+"""Observes, creates and removes Git worktrees of a local clone."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SETTINGS = {
     "core.askPass": "",
     "gc.auto": "0",
     "maintenance.auto": "false",
-    # a definition's address space has a limit, and git would map a whole pack into it
+    # A definition's address space is limited, and by default git maps entire packs into it.
     "core.packedGitWindowSize": "16m",
     "core.packedGitLimit": "128m",
     "pack.threads": "1",
@@ -42,7 +42,7 @@ USER_IN_ADDRESS = re.compile(r"(?<=://)[^/@\s]+@")
 
 
 class Login(NamedTuple):
-    """A token for `site`, such as `https://github.com`. It is sent to no other host."""
+    """A token for `site`, such as `https://github.com`. It is never sent to any other host."""
 
     site: str
     token: str
@@ -52,100 +52,104 @@ class GitResult(NamedTuple):
     code: int
     out: str
     words: str
-    """The error, on one line of bounded length."""
+    """The error message, truncated and on a single line."""
 
 
 def beside(clone: str, name: str) -> str:
-    """The path of a worktree: in a folder of its own beside the clone."""
+    """Return the path for a worktree, in a dedicated directory next to the clone."""
     folder = Path(clone)
     return str(folder.with_name(f"{folder.name}.worktrees") / name)
 
 
 def clone_problem(clone: str) -> str | None:
-    """Why a path is not a clone, or None. A folder inside of a clone is not one."""
+    """Return the reason why the path is not a clone, or None. A subdirectory of a clone does not count."""
     if not _is_folder(clone):
-        return "there is no such folder"
-    found = _git(clone, "rev-parse", "--git-dir")
-    return found.words if found.code else None
+        return "no such directory"
+    result = _git(clone, "rev-parse", "--git-dir")
+    return result.words if result.code else None
 
 
 def observe(clone: str, path: str, sha: str) -> Applied | Absent:
-    """Applied if the worktree exists, belongs to the clone, is at this commit, and has no changes."""
+    """Return Applied if the worktree exists, belongs to the clone, is at this commit and is clean."""
     if not _is_folder(path):
         return Absent()
-    where = ("rev-parse", "--path-format=absolute", "--git-common-dir")
-    mine, its = _git(clone, *where), _git(path, *where)
+    common_dir_args = ("rev-parse", "--path-format=absolute", "--git-common-dir")
+    clone_dir, worktree_dir = _git(clone, *common_dir_args), _git(path, *common_dir_args)
     head = _git(path, "rev-parse", "--verify", "HEAD")
     changed = _git(path, "status", "--porcelain")
-    right = (its.out, head.out) == (mine.out, sha) and not any(one.code for one in (mine, its, head, changed))
-    return Applied(path) if right and not changed.out else Absent()
+    matches = (worktree_dir.out, head.out) == (clone_dir.out, sha) and not any(
+        result.code for result in (clone_dir, worktree_dir, head, changed)
+    )
+    return Applied(path) if matches and not changed.out else Absent()
 
 
 def make(clone: str, path: str, sha: str, *, ref: str, login: Login | None = None) -> Applied | Rejected:
-    """Create a worktree at this commit, replacing whatever is at the path. Fetches `ref` if the commit is missing."""
-    there = ("cat-file", "-e", f"{sha}^{{commit}}")
-    if _git(clone, *there, login=login).code:
+    """Create a worktree at this commit, replacing anything at the path. Fetches `ref` if the commit is missing."""
+    exists_args = ("cat-file", "-e", f"{sha}^{{commit}}")
+    if _git(clone, *exists_args, login=login).code:
         remotes = _git(clone, "remote").out.split()
         remote = remotes[0] if len(remotes) == 1 else REMOTE
         if remote not in remotes:
-            found = ", ".join(remotes) or "none"
-            return Rejected(f"{clone} has no remote {REMOTE} to fetch {ref} from; its remotes: {found}", "CannotFetch")
+            available = ", ".join(remotes) or "none"
+            return Rejected(
+                f"{clone} has no remote {REMOTE} to fetch {ref} from; available remotes: {available}", "CannotFetch"
+            )
         options = ("--quiet", "--no-tags", "--no-write-fetch-head", "--no-recurse-submodules")
         fetched = _git(clone, "fetch", *options, remote, ref, login=login)
         if fetched.code:
             return Rejected(f"git fetch {remote} {ref}: {fetched.words}", "CannotFetch")
-        if _git(clone, *there).code:
-            return Rejected(f"{remote} has no commit {sha} behind {ref}", "NoCommit")
-    left = _clear(clone, path)
-    if left:
-        return Rejected(left, "InTheWay")
+        if _git(clone, *exists_args).code:
+            return Rejected(f"commit {sha} is not reachable from {ref} on {remote}", "NoCommit")
+    error = _clear(clone, path)
+    if error:
+        return Rejected(error, "InTheWay")
     added = _git(clone, "worktree", "add", "--force", "--detach", path, sha, login=login)
     return Rejected(f"git worktree add: {added.words}", "CannotAdd") if added.code else Applied(path)
 
 
 def observe_removal(clone: str, path: str) -> Applied | Absent:
-    """Applied if neither the folder nor the clone's entry exists any more."""
-    there = os.path.lexists(path) or _known(clone, path)
-    return Absent() if there else Applied(path)
+    """Return Applied if both the directory and the clone's worktree entry are gone."""
+    exists = os.path.lexists(path) or _is_registered(clone, path)
+    return Absent() if exists else Applied(path)
 
 
 def remove(clone: str, path: str) -> Applied | Rejected:
-    """Remove the worktree with all changes in it, even if the clone is gone."""
-    left = _clear(clone, path)
-    if left:
-        return Rejected(left, "CannotRemove")
+    """Remove the worktree, discarding any changes, even if the clone no longer exists."""
+    error = _clear(clone, path)
+    if error:
+        return Rejected(error, "CannotRemove")
     with suppress(OSError):
         Path(path).parent.rmdir()
     return Applied(path)
 
 
 def _clear(clone: str, path: str) -> str:
-    """Remove the folder and the clone's entry, and return the error, if any. Entries of other worktrees stay."""
+    """Remove the directory and its entry in the clone, and return any error. Other worktrees are not pruned."""
     removal = ("worktree", "remove", "--force", "--force", path)
-    if _known(clone, path):
+    if _is_registered(clone, path):
         _git(clone, *removal)
     if os.path.lexists(path):
         try:
             _delete(Path(path))
         except OSError as error:
             return f"{error.filename or path}: {error.strerror or error}"
-    if not _known(clone, path):
+    if not _is_registered(clone, path):
         return ""
     result = _git(clone, *removal)
     return f"git worktree remove: {result.words}" if result.code else ""
 
 
-def _known(clone: str, path: str) -> bool:
-    """Whether the clone has an entry for the worktree; False if the clone is gone."""
+def _is_registered(clone: str, path: str) -> bool:
+    """Return True if the clone exists and has an entry for the worktree."""
     if not _is_folder(clone):
         return False
     real = os.path.realpath(path)
     listed = _git(clone, "worktree", "list", "--porcelain").out.split("\n")
-    return any(one == f"worktree {found}" for found in (path, real) for one in listed)
+    return any(line == f"worktree {candidate}" for candidate in (path, real) for line in listed)
 
 
 def _is_folder(path: str) -> bool:
-    """False also if the folder cannot be read."""
+    """Return True if the path is a directory. An unreadable path counts as False."""
     try:
         return Path(path).is_dir()
     except OSError:
@@ -153,53 +157,53 @@ def _is_folder(path: str) -> bool:
 
 
 def _delete(path: Path) -> None:
-    """Raises OSError."""
+    """Delete a file, symlink or directory tree. Raises OSError on failure."""
     if path.is_symlink() or not path.is_dir():
         path.unlink()
     else:
         shutil.rmtree(path)
 
 
-def _git(folder: str, *words: str, login: Login | None = None, seconds: float = GIT_SECONDS) -> GitResult:
-    """Run git once, without a shell, prompts and hooks, and for a limited time."""
+def _git(folder: str, *args: str, login: Login | None = None, seconds: float = GIT_SECONDS) -> GitResult:
+    """Run git with a timeout, and without a shell, prompts or hooks."""
     try:
         git = subprocess.Popen(
-            ["git", "-C", folder, *words],
+            ["git", "-C", folder, *args],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env=_environment(os.environ, folder, login),
         )
     except OSError as error:
-        return GitResult(-1, "", f"git cannot be started: {error.strerror}")
+        return GitResult(-1, "", f"cannot run git: {error.strerror}")
     with git:
         try:
             out, errors = git.communicate(timeout=seconds)
         except subprocess.TimeoutExpired:
-            return GitResult(-1, "", f"took longer than {format_duration(seconds)}")
+            return GitResult(-1, "", f"timed out after {format_duration(seconds)}")
         finally:
             if git.returncode is None:
                 _kill_tree(git.pid)
-    return GitResult(git.returncode, out.decode(errors="replace").rstrip("\n"), _words(errors, git.returncode))
+    return GitResult(git.returncode, out.decode(errors="replace").rstrip("\n"), _error_message(errors, git.returncode))
 
 
 def _kill_tree(pid: int) -> None:
-    """Git's remote helper owns the connection, and would outlive git for as long as the server stalls."""
+    """Kill git and its children. The remote helper owns the connection, and would outlive git if the server stalls."""
     git = psutil.Process(pid)
     for process in (git, *git.children(recursive=True)):
         with suppress(psutil.Error):
             process.kill()
 
 
-def _words(errors: bytes, code: int) -> str:
-    """The end of git's error output, which names the reason."""
+def _error_message(errors: bytes, code: int) -> str:
+    """Return the tail of git's error output, which contains the cause."""
     text = " ".join(errors.decode(errors="replace").split())
     text = USER_IN_ADDRESS.sub("…@", text)
-    return ("…" + text[-MAX_WORDS:] if len(text) > MAX_WORDS else text) or f"it ended with {code}"
+    return ("…" + text[-MAX_WORDS:] if len(text) > MAX_WORDS else text) or f"exited with status {code}"
 
 
-def _environment(outer: Mapping[str, str], folder: str, login: Login | None) -> dict[str, str]:
-    """Variables for git, without those that redirect it. The token is in no argument list and in no file."""
+def _environment(parent_env: Mapping[str, str], folder: str, login: Login | None) -> dict[str, str]:
+    """Build git's environment, dropping inherited GIT_* variables. The token never appears in arguments or files."""
     settings = list(SETTINGS.items())
     if login is not None:
         secret = base64.b64encode(f"x-access-token:{login.token}".encode()).decode()
@@ -207,9 +211,9 @@ def _environment(outer: Mapping[str, str], folder: str, login: Login | None) -> 
         settings += [
             (header, ""),
             (header, f"Authorization: Basic {secret}"),
-        ]  # the first one clears the headers that the clone configures
-    kept = {name: value for name, value in outer.items() if not name.startswith("GIT_")}
+        ]  # the empty value clears any headers configured in the clone
+    inherited = {name: value for name, value in parent_env.items() if not name.startswith("GIT_")}
     variables = {"GIT_CONFIG_COUNT": str(len(settings)), "GIT_CEILING_DIRECTORIES": str(Path(folder).resolve().parent)}
     for number, (name, value) in enumerate(settings):
         variables |= {f"GIT_CONFIG_KEY_{number}": name, f"GIT_CONFIG_VALUE_{number}": value}
-    return {**kept, **QUIET, **variables}
+    return {**inherited, **QUIET, **variables}

@@ -1,4 +1,4 @@
-"""GitHub, as far as pull requests need it: what is, and the one merge at the head that was agreed on."""
+"""A GitHub client for pull requests: reads their state, and merges them at an approved head commit."""
 
 from __future__ import annotations
 
@@ -20,32 +20,32 @@ from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, 
 API = "https://api.github.com"
 CONNECT_SECONDS, READ_SECONDS = 5.0, 20.0
 DEADLINE_SECONDS = 60.0
-"""For a whole request. The timeouts of httpx apply to each read, so a response that trickles in never hits them."""
+"""The timeout for a whole request. httpx timeouts apply per read, so a slowly trickling response never hits them."""
 LEAST_WAIT_SECONDS, UNTOLD_WAIT_SECONDS, MOST_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 LIMIT_WORDS = (b"rate limit", b"abuse detection")
 GOOD = frozenset({"success", "neutral", "skipped"})
 OPINIONS = ("APPROVED", "CHANGES_REQUESTED", "DISMISSED")
-"""States of a review that replace the person's opinion before; a comment does not."""
-_seen: dict[str, Any] = {}
-"""Answers by address with their tags, so that what has not changed costs nothing of the rate limit."""
+"""Review states that supersede the reviewer's previous review. A comment does not."""
+_response_cache: dict[str, Any] = {}
+"""Caches responses and their ETags by URL, so that unchanged resources do not count against the rate limit."""
 
 
 class RateLimited(Exception):
-    """Ask again after so many seconds."""
+    """The rate limit was exceeded. Retry in `after` seconds."""
 
     def __init__(self, after: float) -> None:
-        super().__init__(f"the forge limits how often it is asked; again in {after:.0f} s")
+        super().__init__(f"GitHub rate limit exceeded; retrying in {after:.0f} s")
         self.after = after
 
 
 class NotAuthorised(Exception):
-    """The credential may not see or do this."""
+    """The credentials do not allow this request."""
 
 
 @dataclass(frozen=True)
 class PullRequest:
-    """`mergeable` None: the forge has not found out yet."""
+    """A pull request's state. `mergeable` is None while GitHub is still computing it."""
 
     head_sha: str
     merged: bool
@@ -56,7 +56,7 @@ class PullRequest:
 
 @dataclass(frozen=True)
 class Checks:
-    """Names by what became of them."""
+    """Check names, grouped by outcome."""
 
     passed: tuple[str, ...] = ()
     failed: tuple[str, ...] = ()
@@ -64,7 +64,7 @@ class Checks:
 
 
 class Client(GitHubAPI):
-    """Recognises every kind of rate limit, and follows redirects of renamed repositories."""
+    """An API client that detects all kinds of rate limits, and follows redirects for renamed repositories."""
 
     deadline_seconds = DEADLINE_SECONDS
 
@@ -73,24 +73,26 @@ class Client(GitHubAPI):
     ) -> tuple[int, Mapping[str, str], bytes]:
         try:
             with anyio.fail_after(self.deadline_seconds):
-                status, received, answer = await super()._request(method, url, headers, body)
-                target = urljoin(url, str(received.get("location", "")))
+                status, response_headers, content = await super()._request(method, url, headers, body)
+                target = urljoin(url, str(response_headers.get("location", "")))
                 if status in REDIRECTS and urlsplit(target)[:2] == urlsplit(url)[:2]:
-                    status, received, answer = await super()._request(method, target, headers, body)
+                    status, response_headers, content = await super()._request(method, target, headers, body)
         except TimeoutError:
             raise httpx.ReadTimeout(f"no complete response within {format_duration(self.deadline_seconds)}") from None
-        text = answer.lower()
-        named = "retry-after" in received or any(words in text for words in LIMIT_WORDS)
-        if status == 429 or (status == 403 and (named or received.get("x-ratelimit-remaining") == "0")):
-            raise RateLimited(_seconds_to_wait(received))
-        return status, received, answer
+        text = content.lower()
+        is_limit_named = "retry-after" in response_headers or any(phrase in text for phrase in LIMIT_WORDS)
+        if status == 429 or (
+            status == 403 and (is_limit_named or response_headers.get("x-ratelimit-remaining") == "0")
+        ):
+            raise RateLimited(_seconds_to_wait(response_headers))
+        return status, response_headers, content
 
 
-def _seconds_to_wait(received: Mapping[str, str]) -> float:
-    after, reset = (str(received.get(name, "")) for name in ("retry-after", "x-ratelimit-reset"))
+def _seconds_to_wait(headers: Mapping[str, str]) -> float:
+    after, reset = (str(headers.get(name, "")) for name in ("retry-after", "x-ratelimit-reset"))
     if after.isdecimal():
         seconds = float(after)
-    elif received.get("x-ratelimit-remaining") == "0" and reset.isdecimal():
+    elif headers.get("x-ratelimit-remaining") == "0" and reset.isdecimal():
         seconds = float(reset) - Threads().now()
     else:
         seconds = UNTOLD_WAIT_SECONDS
@@ -98,34 +100,34 @@ def _seconds_to_wait(received: Mapping[str, str]) -> float:
 
 
 class GitHub:
-    """Within `connected`. Raises RateLimited, NotAuthorised, and what the client raises for anything else."""
+    """The API yielded by `connected`. Methods raise RateLimited, NotAuthorised, or the underlying client's errors."""
 
     def __init__(self, api: GitHubAPI) -> None:
         self._api = api
 
     async def pull_request(self, repository: str, number: int) -> PullRequest:
-        found = await self._get(f"/repos/{repository}/pulls/{number}")
+        document = await self._get(f"/repos/{repository}/pulls/{number}")
         return PullRequest(
-            head_sha=str(found["head"]["sha"]),
-            merged=bool(found["merged"]),
-            merge_sha=str(found.get("merge_commit_sha") or ""),
-            closed=found["state"] == "closed",
-            mergeable=found.get("mergeable"),
+            head_sha=str(document["head"]["sha"]),
+            merged=bool(document["merged"]),
+            merge_sha=str(document.get("merge_commit_sha") or ""),
+            closed=document["state"] == "closed",
+            mergeable=document.get("mergeable"),
         )
 
     async def checks(self, repository: str, sha: str, required: Sequence[str] | None = None) -> Checks:
-        """All checks of a commit, or the required ones, which count as pending until they exist.
+        """Return all of a commit's checks, or only the required ones, which count as pending until they appear.
 
-        Several apps and workflows may each have a check of the same name: its worst state counts.
+        Different apps and workflows can report checks with the same name, in which case the worst state wins.
         """
         states: dict[str, set[str]] = {name: set() for name in required or ()}
-        async for run in self._every(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs"):
+        async for run in self._paginate(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs"):
             if required is None or run["name"] in required:
                 done = run["status"] == "completed"
                 state = "pending" if not done else "passed" if run["conclusion"] in GOOD else "failed"
                 states.setdefault(str(run["name"]), set()).add(state)
-        failed = {name for name, found in states.items() if "failed" in found}
-        passed = {name for name, found in states.items() if found == {"passed"}}
+        failed = {name for name, outcomes in states.items() if "failed" in outcomes}
+        passed = {name for name, outcomes in states.items() if outcomes == {"passed"}}
         return Checks(
             passed=tuple(sorted(passed)),
             failed=tuple(sorted(failed)),
@@ -133,14 +135,14 @@ class GitHub:
         )
 
     async def failed_runs(self, repository: str, sha: str) -> list[int]:
-        """Ids of the check runs of a commit that failed."""
-        every = self._every(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs")
-        return [int(r["id"]) async for r in every if r["status"] == "completed" and r["conclusion"] not in GOOD]
+        """Return the ids of the commit's failed check runs."""
+        runs = self._paginate(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs")
+        return [int(r["id"]) async for r in runs if r["status"] == "completed" and r["conclusion"] not in GOOD]
 
     async def rerun(self, repository: str, check_run: int) -> None:
-        """Run a failed check again. For a job of GitHub Actions, run all failed jobs of its workflow run.
+        """Rerun a failed check. For a GitHub Actions job, this reruns all failed jobs in its workflow run.
 
-        A job has the id of its check. For the checks of other apps GitHub accepts only the token of a GitHub App.
+        A job has the same id as its check. Rerunning another app's check requires a GitHub App token.
         """
         job = await self._find(f"/repos/{repository}/actions/jobs/{check_run}")
         if job is None:
@@ -151,12 +153,12 @@ class GitHub:
             await self._post(f"{workflow_run}/rerun-failed-jobs")
 
     async def approvals(self, repository: str, number: int, sha: str) -> int:
-        """How many people approve this very commit; 0 while somebody requests changes.
+        """Return the number of approvals for this exact commit, or 0 if any reviewer is requesting changes.
 
-        The latest opinion of each person counts, and only that of people who may write to the repository.
+        Only each reviewer's latest review counts, and only if the reviewer has write access to the repository.
         """
         latest: dict[str, Any] = {}
-        async for review in self._every(f"/repos/{repository}/pulls/{number}/reviews", None):
+        async for review in self._paginate(f"/repos/{repository}/pulls/{number}/reviews", None):
             if review["state"] in OPINIONS and review["user"] is not None:
                 latest[str(review["user"]["login"])] = review
         approved = 0
@@ -170,24 +172,24 @@ class GitHub:
         return approved
 
     async def _may_write(self, repository: str, login: str) -> bool:
-        """False for an account that GitHub does not know as a user, such as that of an app."""
-        found = await self._find(f"/repos/{repository}/collaborators/{quote(login)}/permission")
-        return found is not None and found["permission"] in ("admin", "write")
+        """Return True if the account has write access. Non-user accounts, such as apps, never do."""
+        document = await self._find(f"/repos/{repository}/collaborators/{quote(login)}/permission")
+        return document is not None and document["permission"] in ("admin", "write")
 
     async def observe_merge(self, repository: str, number: int) -> Applied | Absent | Unknown:
         try:
-            found = await self.pull_request(repository, number)
+            pull = await self.pull_request(repository, number)
         except RateLimited as limit:
             return Unknown(str(limit))
-        return Applied(found.merge_sha) if found.merged else Absent()
+        return Applied(pull.merge_sha) if pull.merged else Absent()
 
     async def merge(
         self, repository: str, number: int, sha: str, method: str
     ) -> Applied | Rejected | Deferred | Unknown:
-        """The forge itself refuses it where the head is another by then."""
+        """Merge the pull request. GitHub rejects the merge if the head is no longer `sha`."""
         try:
-            with _told():
-                answer = await self._api.put(
+            with _translate_errors():
+                response = await self._api.put(
                     f"/repos/{repository}/pulls/{number}/merge", data={"sha": sha, "merge_method": method}
                 )
         except RateLimited as limit:
@@ -195,27 +197,27 @@ class GitHub:
         except NotAuthorised as error:
             return Rejected(str(error), "NotAuthorised")
         except gidgethub.GitHubBroken as error:
-            return Unknown(f"the forge answered {error}")
+            return Unknown(f"GitHub responded with {error}")
         except gidgethub.BadRequest as error:
             code = "HeadChanged" if error.status_code == 409 else "MergeRejected"
             return Rejected(f"{int(error.status_code)}: {error}", code)  # callers match GitHub's status and text
         except httpx.ConnectError as error:
-            return Deferred(f"the forge cannot be reached: {error}", LEAST_WAIT_SECONDS * 10)
+            return Deferred(f"cannot reach GitHub: {error}", LEAST_WAIT_SECONDS * 10)
         except httpx.HTTPError as error:
             return Unknown(f"{type(error).__name__}: {error}")
-        return Applied(str(answer["sha"]))
+        return Applied(str(response["sha"]))
 
     async def _get(self, path: str) -> Any:
-        with _told():
+        with _translate_errors():
             return await self._api.getitem(path)
 
     async def _post(self, path: str) -> None:
-        with _told():
+        with _translate_errors():
             await self._api.post(path, data={})
 
     async def _find(self, path: str) -> Any:
-        """The answer, or None if GitHub knows nothing by this path."""
-        with _told():
+        """Return the response, or None if GitHub responds with 404."""
+        with _translate_errors():
             try:
                 return await self._api.getitem(path)
             except gidgethub.BadRequest as error:
@@ -223,14 +225,14 @@ class GitHub:
                     raise
                 return None
 
-    async def _every(self, path: str, key: str | None) -> AsyncIterator[Any]:
-        with _told():
-            async for one in self._api.getiter(f"{path}?per_page=100", iterable_key=key or "items"):
-                yield one
+    async def _paginate(self, path: str, key: str | None) -> AsyncIterator[Any]:
+        with _translate_errors():
+            async for item in self._api.getiter(f"{path}?per_page=100", iterable_key=key or "items"):
+                yield item
 
 
-class _told:  # noqa: N801  it reads as a word
-    """Turns the client's errors into those that a caller tells apart."""
+class _translate_errors:  # noqa: N801  used like a function
+    """Translates authorization failures from the client into NotAuthorised."""
 
     def __enter__(self) -> None:
         return None
@@ -244,7 +246,7 @@ class _told:  # noqa: N801  it reads as a word
 
 
 def site(api: str) -> str:
-    """The address that git knows a forge by: without the path, and `api.`, of its API."""
+    """Return the Git base URL for an API URL, by dropping the path and the `api.` prefix."""
     parts = urlsplit(api)
     return f"{parts.scheme}://{parts.netloc.removeprefix('api.')}"
 
@@ -253,9 +255,9 @@ def site(api: str) -> str:
 async def connected(
     token: str | None, api: str = API, deadline_seconds: float = DEADLINE_SECONDS
 ) -> AsyncIterator[GitHub]:
-    """A client for one pass."""
+    """Open a client for the duration of one reconcile."""
     timeout = httpx.Timeout(READ_SECONDS, connect=CONNECT_SECONDS)
     async with httpx.AsyncClient(timeout=timeout, follow_redirects=False, trust_env=False) as client:
-        github = Client(client, "rmctl", oauth_token=token, cache=_seen, base_url=api)
+        github = Client(client, "rmctl", oauth_token=token, cache=_response_cache, base_url=api)
         github.deadline_seconds = deadline_seconds
         yield GitHub(github)

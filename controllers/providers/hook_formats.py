@@ -1,4 +1,4 @@
-"""The request bodies of webhooks, with markup and mentions turned off because messages quote users' text."""
+"""Builds webhook request bodies. Markup and mentions are disabled, because messages quote user-supplied text."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rmctl.resources.canonical_json import Document
 SLACK_MAX_CHARACTERS = 4000
 DISCORD_MAX_CHARACTERS = 2000
 TEAMS_MAX_BYTES = 24_000
-"""Teams takes 28 KB, including the envelope that a workflow adds."""
+"""Teams accepts 28 KB, including the envelope that a workflow adds."""
 PAGERDUTY_MAX_SUMMARY_CHARACTERS = 1024
 PAGERDUTY_MAX_DETAILS_CHARACTERS = 20_000
 ROUTING_KEY_LENGTH = 32
@@ -29,11 +29,11 @@ class HookRequest(NamedTuple):
 
 
 class BadRoutingKey(Exception):
-    """A PagerDuty URL does not have a routing key of the right length."""
+    """The PagerDuty URL's routing key is missing or has the wrong length."""
 
 
 def requests_for(format_: str, query: str, message: Document) -> list[HookRequest]:
-    """The requests that deliver a message to a URL with this query string. Raises BadRoutingKey."""
+    """Return the requests that deliver a message to a URL with this query string. Raises BadRoutingKey."""
     if format_ == "pagerduty":
         return _pagerduty(query, message["events"])
     text = f"{message['subject']}\n\n{message['text']}"
@@ -57,7 +57,7 @@ def _slack(text: str) -> Document:
 
 def _discord(text: str) -> Document:
     def code_block(part: str) -> str:
-        """A zero-width space between backticks keeps them from closing the block."""
+        """Insert zero-width spaces between backticks, so that they cannot close the block."""
         return "```\n" + re.sub("`(?=`)", "`\u200b", part) + "\n```"
 
     fitted = _fit(text, lambda part: _length(code_block(part)) <= DISCORD_MAX_CHARACTERS)
@@ -65,7 +65,7 @@ def _discord(text: str) -> Document:
 
 
 def _teams(text: str) -> Document:
-    """An Adaptive Card. Unlike a TextBlock, a TextRun does not render Markdown."""
+    """Build an Adaptive Card. It uses TextRuns because, unlike TextBlocks, they do not render Markdown."""
     subject, *lines = (line for line in text.splitlines() if line.strip())
     runs = [{"text": subject, "weight": "Bolder"}, *({"text": line} for line in lines)]
     card = {
@@ -81,7 +81,7 @@ def _teams(text: str) -> Document:
 
 
 def _pagerduty(query: str, events: list[Document]) -> list[HookRequest]:
-    """Events API v2. The routing key moves from the URL into the body."""
+    """Build Events API v2 requests, moving the routing key from the URL into the body."""
     routing_key = parse_qs(query).get("routing_key", [""])[0]
     if len(routing_key) != ROUTING_KEY_LENGTH:
         raise BadRoutingKey
@@ -123,5 +123,5 @@ def _cut(line: str, width: int) -> str:
 
 
 def _length(text: str) -> int:
-    """In UTF-16 code units, which is never less than the number of characters."""
+    """Return the length in UTF-16 code units, which is never less than the number of characters."""
     return len(text.encode("utf-16-le", "surrogatepass")) // 2

@@ -1,4 +1,4 @@
-"""The files of a job as its node gets them: with their texts, and with the values of secrets."""
+"""Resolves a job's files for delivery to its node, filling in file contents and secret values."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from rmctl.resources.kinds.job_files import JobFile
 from rmctl.resources.records.effect import Deferred
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, RUN_TIME, with_values
 
-MISSING = "files.{path}: its text is not in the store; change the file and apply it again"
+MISSING = "files.{path}: the file's content is missing from the store; change the file and apply it again"
 MISSING_SECONDS = 5.0
 
 Texts = Callable[[str], str | None]
-"""The text with this digest."""
+"""Returns the file content for a digest."""
 SecretValue = Callable[[str, Mapping[str, str]], str | Deferred]
-"""The value behind a field that names a secret and its key."""
+"""Returns the secret value for a field that references a secret and key."""
 
 
 def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File, ...] | Deferred:
-    """The files in the request of an effect, in which the server replaces the references that it knows."""
+    """Return the files in an effect's request, with server-side references substituted."""
     values = known_values(request)
-    found = []
+    files = []
     for path, document in request.get("spec", request).get("files", {}).items():
         file = JobFile.model_validate(document)
         value: str | Deferred | None
@@ -37,19 +37,19 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
         if file.each is not None:
             value = "".join(with_values(value, job) for job in _listed(request, file.each, ready=file.ready))
         text = with_values(value, values) if file.fill else value
-        found.append(File(path, text, fill=file.fill, secret=file.secret is not None))
-    return tuple(found)
+        files.append(File(path, text, fill=file.fill, secret=file.secret is not None))
+    return tuple(files)
 
 
 def _listed(request: Document, entry: str, *, ready: bool) -> list[Mapping[str, str]]:
-    """The values of `${each.address}` and `${each.port}` for each job of a list."""
+    """Return the values of `${each.address}` and `${each.port}` for each job in a list."""
     if not ready:
         return list(request.get("each", {}).get(entry, ()))
-    places = request.get("readyLists", {}).get(entry, ())
-    return [{EACH_ADDRESS: place["address"], EACH_PORT: str(place["port"])} for place in places]
+    endpoints = request.get("readyLists", {}).get(entry, ())
+    return [{EACH_ADDRESS: endpoint["address"], EACH_PORT: str(endpoint["port"])} for endpoint in endpoints]
 
 
 def known_values(request: Document) -> Mapping[str, str]:
-    """The references in filled texts that the server replaces. The node replaces all others."""
+    """Return the reference values that the server substitutes. The node substitutes all others."""
     run = {RUN_TIME: request["runTime"]} if "runTime" in request else {}
     return {**request.get("values", {}), **run}

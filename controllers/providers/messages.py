@@ -1,4 +1,4 @@
-"""Delivers the messages of alerts: by mail, and to webhooks."""
+"""Delivers alert messages by email and webhook."""
 
 from __future__ import annotations
 
@@ -36,39 +36,39 @@ from rmctl.store.environment import Environment
 
 log = structlog.get_logger("rmctl.effect")
 DEADLINE_SECONDS = 30.0
-"""For a whole attempt: name resolution, connecting, TLS, and all requests and responses."""
+"""The timeout for a whole attempt, including name resolution, connecting, TLS, and all requests and responses."""
 CONNECT_SECONDS = 15.0
 FIRST_RETRY_SECONDS, LONGEST_RETRY_SECONDS = 5.0, 600.0
 GIVE_UP_SECONDS = 3600.0
 NO_MAIL = "the server has no [mail] settings"
 
 Secrets = Callable[[str, str, str], str | None]
-"""(project, secret, key) to the value."""
+"""Returns the value for (project, secret, key)."""
 
 
 METADATA = ipaddress.ip_address("fd00:ec2::254")
-"""The metadata service of EC2 beside its link-local address."""
+"""The IPv6 address of EC2's metadata service, which is not link-local."""
 
 
 class Undelivered(Exception):
-    """Why a message did not arrive. It is tried again."""
+    """A message could not be delivered, and will be retried."""
 
 
 @dataclass(frozen=True)
 class MailServer:
-    """`security`: `starttls` where the server offers it, `tls` from the first byte, or `none`."""
+    """SMTP settings. `security` is `starttls` (if the server offers it), `tls` (implicit TLS) or `none`."""
 
     host: str
     port: int
     sender: str
     user: str = ""
     password: tuple[str, str, str] | None = None
-    """Project, secret and key."""
+    """The (project, secret, key) that holds the password."""
     security: str = "starttls"
 
 
 class Attempt:
-    """One try to deliver a message. Another thread can end it, which interrupts any read or write on its socket."""
+    """A single delivery attempt. Ending it from another thread interrupts any read or write on its socket."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -76,18 +76,18 @@ class Attempt:
         self._sockets: list[socket.socket] = []
 
     def connect(self, addresses: Sequence[str], port: int) -> socket.socket:
-        """Raises OSError, also if the attempt has ended."""
+        """Open a connection. Raises OSError on failure, or if the attempt has already ended."""
         connection = connect_to_first(addresses, port)
         connection.settimeout(None)
         with self._lock:
             if self._ended:
                 connection.close()
                 raise TimeoutError
-            self._sockets.append(connection.dup())  # TLS takes over the descriptor of the original
+            self._sockets.append(connection.dup())  # TLS takes ownership of the original descriptor
         return connection
 
     def end(self) -> bool:
-        """True for the first caller only, who reports the outcome."""
+        """End the attempt. Returns True only for the first caller, which must report the outcome."""
         with self._lock:
             first, self._ended = not self._ended, True
             while self._sockets:
@@ -97,15 +97,15 @@ class Attempt:
 
 
 class MessageDriver:
-    """Tries each message for an hour. A message can arrive twice, with the same id, if the answer to it was lost.
+    """Retries each message for up to an hour. If a response is lost, the message may arrive twice with the same id.
 
-    Each attempt has its own thread, so a slow destination delays no other, and is ended after `answer_seconds`.
+    Each attempt runs in its own thread, so that a slow destination does not delay others, and has a timeout.
     """
 
     provider = PROVIDER
     creates = frozenset({SEND})
     safe: Mapping[str, Safety] = MappingProxyType({SEND: "token"})
-    """Both a mail and a call carry the id of the effect, by which a receiver knows the second one."""
+    """Emails and webhook calls both carry the effect id, which lets the receiver deduplicate them."""
 
     def __init__(
         self,
@@ -119,26 +119,26 @@ class MessageDriver:
         self._secrets = secrets
         self._mail = mail
         self._attempts: WeakValueDictionary[str, Attempt] = WeakValueDictionary()
-        """By effect id, for as long as the attempt's thread runs."""
+        """Keyed by effect id. An entry lives as long as the attempt's thread."""
 
-    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:  # noqa: ARG002  nobody can be asked
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:  # noqa: ARG002  not observable
         return Absent()
 
     def apply(self, effect: EffectRecord) -> Answer:
-        answers: SimpleQueue[Answer] = SimpleQueue()
-        self.post(effect, answers.put)
+        results: SimpleQueue[Answer] = SimpleQueue()
+        self.post(effect, results.put)
         try:
-            return answers.get(timeout=self.answer_seconds)
+            return results.get(timeout=self.answer_seconds)
         except Empty:
-            return self.give_up(effect) or answers.get()
+            return self.give_up(effect) or results.get()
 
-    def post(self, effect: EffectRecord, answered: Callable[[Answer], None]) -> None:
+    def post(self, effect: EffectRecord, on_response: Callable[[Answer], None]) -> None:
         attempt = self._attempts[effect.id] = Attempt()
 
         def run() -> None:
-            answer = self._deliver(effect, attempt)
+            result = self._deliver(effect, attempt)
             if attempt.end():
-                answered(answer)
+                on_response(result)
 
         self._environment.spawn(f"{PROVIDER}-{effect.key}", run)
 
@@ -157,8 +157,8 @@ class MessageDriver:
                 self._call(effect, to, attempt)
         except (Undelivered, OSError, smtplib.SMTPException, http.client.HTTPException) as error:
             return self._failed(effect, _reason(error))
-        except Exception as error:  # the environment would restart the task, and send the message again
-            log.exception("sending a message failed", effect=effect.id)
+        except Exception as error:  # otherwise the task would be restarted and resend the message
+            log.exception("failed to send a message", effect=effect.id)
             return self._failed(effect, f"internal error: {type(error).__name__}")
         return Applied(effect.id)
 
@@ -172,7 +172,7 @@ class MessageDriver:
         if server is None:
             raise Undelivered(NO_MAIL)
         if not recipients:
-            raise Undelivered("this is not a mail address; expected NAME@DOMAIN")
+            raise Undelivered("invalid email address; expected NAME@DOMAIN")
         encrypted = server.security == "tls"
         with closing(MailSession(server, attempt)) as session:
             session.ehlo()
@@ -182,13 +182,13 @@ class MessageDriver:
                 encrypted = True
             if server.password is not None:
                 if not encrypted and not _is_loopback(server.host):
-                    raise Undelivered(f"{server.host} offers no encryption, so the password was not sent")
+                    raise Undelivered(f"{server.host} does not support encryption, so the password was not sent")
                 password = self._secret(*server.password)
                 if not f"{server.user}{password}".isascii():
-                    raise Undelivered("user and password of [mail] must be ASCII")
+                    raise Undelivered("the user and password in [mail] must be ASCII")
                 session.login(server.user, password)
             session.send_message(_mail_of(effect, server.sender, address), to_addrs=recipients)
-            with suppress(OSError):  # the mail is accepted: a slow reply to QUIT must not cause a retry
+            with suppress(OSError):  # already accepted, so a slow reply to QUIT must not cause a retry
                 session.putcmd("quit")
 
     def _call(self, effect: EffectRecord, to: Document, attempt: Attempt) -> None:
@@ -211,7 +211,7 @@ class MessageDriver:
                 with connection.getresponse() as response:
                     status = response.status
             if not 200 <= status < 300:
-                raise Undelivered(_refusal(status, format_))
+                raise Undelivered(_status_error(status, format_))
 
     def _secret(self, project: str, name: str, key: str) -> str:
         value = self._secrets(project, name, key)
@@ -245,7 +245,7 @@ def _mail_of(effect: EffectRecord, sender: str, address: str) -> EmailMessage:
 
 
 def _parts_of(url: str) -> SplitResult | None:
-    """None unless it is a URL of HTTP. The errors of the parser are dropped: they quote the URL, which is secret."""
+    """Parse an HTTP(S) URL, or return None. Parser errors are discarded because they quote the secret URL."""
     try:
         parts = urlsplit(url)
         valid = (parts.hostname or "").encode("idna") and parts.port != 0
@@ -255,21 +255,21 @@ def _parts_of(url: str) -> SplitResult | None:
 
 
 def _authorization(parts: SplitResult) -> dict[str, str]:
-    """Basic authentication, if the URL has `USER:PASSWORD@`."""
+    """Return a Basic authentication header if the URL contains `USER:PASSWORD@`."""
     if not (parts.username or parts.password):
         return {}
     credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
     return {"Authorization": f"Basic {base64.b64encode(credentials).decode()}"}
 
 
-def _refusal(status: int, format_: str) -> str:
-    """Without the response body, which would let an alert's author read from any server that we can reach."""
+def _status_error(status: int, format_: str) -> str:
+    """Describe an error status. The body is omitted, or an alert's author could read from any reachable server."""
     hint = f'; check that it expects format "{format_}"' if status == http.HTTPStatus.BAD_REQUEST else ""
-    return f"the webhook answered {status} {http.client.responses.get(status, '')}".rstrip() + hint
+    return f"the webhook returned {status} {http.client.responses.get(status, '')}".rstrip() + hint
 
 
 def _connect(parts: SplitResult, attempt: Attempt) -> http.client.HTTPConnection:
-    """A connection to an address that was checked, so that a name cannot lead elsewhere afterwards."""
+    """Connect to an address that has already been checked, which prevents DNS rebinding."""
     assert parts.hostname is not None
     encrypted = parts.scheme == "https"
     port = parts.port or (443 if encrypted else 80)
@@ -287,11 +287,11 @@ def _connect(parts: SplitResult, attempt: Attempt) -> http.client.HTTPConnection
 
 
 def _resolve(host: str, port: int) -> list[str]:
-    return [str(found[4][0]) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    return [str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
 
 
 def connect_to_first(addresses: Sequence[str], port: int) -> socket.socket:
-    """Try the addresses in order: a host may have one of IPv6 that cannot be reached. Raises the error of the last."""
+    """Try each address in order, since a host's IPv6 address may be unreachable. Raises the last error."""
     for address in addresses[:-1]:
         with suppress(OSError):
             return socket.create_connection((address, port), CONNECT_SECONDS / len(addresses))
@@ -299,13 +299,13 @@ def connect_to_first(addresses: Sequence[str], port: int) -> socket.socket:
 
 
 def check_address(text: str, *, encrypted: bool) -> None:
-    """Raises Undelivered. Link-local addresses belong to metadata services; only loopback may do without TLS."""
+    """Raise Undelivered for forbidden addresses, such as link-local metadata services. Only loopback may skip TLS."""
     address = ipaddress.ip_address(text.partition("%")[0])
     mapped = getattr(address, "ipv4_mapped", None) or address
     if mapped.is_link_local or mapped.is_multicast or mapped.is_unspecified or mapped == METADATA:
-        raise Undelivered(f"webhooks may not lead to {mapped}")
+        raise Undelivered(f"webhooks are not allowed to connect to {mapped}")
     if not encrypted and not mapped.is_loopback:
-        raise Undelivered("the webhook needs an https URL, since it leads to another machine")
+        raise Undelivered("a webhook on a remote host requires an https URL")
 
 
 def _is_loopback(host: str) -> bool:
@@ -318,14 +318,14 @@ def _is_loopback(host: str) -> bool:
 def _reason(error: Exception) -> str:
     match error:
         case smtplib.SMTPRecipientsRefused(recipients=refused):
-            code, words = next(iter(refused.values()))
-            return f"the mail server refused the address: {code} {words.decode(errors='replace')}"
-        case smtplib.SMTPResponseException(smtp_code=code, smtp_error=words):
-            text = words.decode(errors="replace") if isinstance(words, bytes) else words
-            return f"the mail server answered {code} {text}"
-        case http.client.HTTPException():  # its text would quote the answer
-            return "the webhook sent no HTTP answer"
-        case OSError(strerror=str(words)):
-            return words
+            code, detail = next(iter(refused.values()))
+            return f"the mail server rejected the address: {code} {detail.decode(errors='replace')}"
+        case smtplib.SMTPResponseException(smtp_code=code, smtp_error=detail):
+            text = detail.decode(errors="replace") if isinstance(detail, bytes) else detail
+            return f"the mail server responded with {code} {text}"
+        case http.client.HTTPException():  # its message would quote the response
+            return "the webhook did not send a valid HTTP response"
+        case OSError(strerror=str(detail)):
+            return detail
         case _:
             return str(error) or type(error).__name__

@@ -1,1 +1,1 @@
-"""Runs passes and effects for all kinds."""
+"""The generic controller runtime, which runs reconciles and effects for all kinds."""

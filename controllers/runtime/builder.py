@@ -1,4 +1,4 @@
-"""The base of the state that a reconcile passes from step to step."""
+"""The base class for the state that a reconcile passes from step to step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ S = TypeVar("S", bound=Status)
 
 @dataclass(frozen=True, kw_only=True)
 class Builder(Generic[S]):
-    """The parts of a `Decision` that one reconcile has concluded so far. Each step returns a changed copy."""
+    """Accumulates the parts of a `Decision` during one reconcile. Each step returns a modified copy."""
 
     now: float
     status: S
@@ -34,14 +34,14 @@ class Builder(Generic[S]):
     cite: Event | None = None
     wake: tuple[Ref, ...] = ()
     next_pass: float | None = None
-    """When to reconcile again, in unix seconds."""
+    """The Unix time of the next reconcile."""
     remove: bool = False
 
     def with_status(self, **fields: Any) -> Self:
         return changed(self, status=updated(self.status, **fields))
 
     def requeue_at(self, *times: float | None) -> Self:
-        """Reconcile again no later than the earliest of these times, in unix seconds."""
+        """Request another reconcile no later than the earliest of these Unix times."""
         at = earliest((self.next_pass, *times))
         return self if at == self.next_pass else changed(self, next_pass=at)
 

@@ -1,4 +1,4 @@
-"""Detects that the wall clock was set."""
+"""Detects jumps in the wall clock."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from typing import NamedTuple
 from rmctl.store.environment import Environment
 
 JUMP_SECONDS = 1.0
-"""If the wall clock moves this much against the monotonic clock, it was set; less is drift."""
+"""A shift this large relative to the monotonic clock counts as a jump. Anything smaller is drift."""
 
 
 class ClockChange(NamedTuple):
-    """The wall clock was set at `at`, by the new clock in unix seconds; it was moved `seconds` forward or back."""
+    """A wall clock jump of `seconds` (negative if backwards), detected at Unix time `at` on the new clock."""
 
     at: float
     seconds: float
 
 
 class ClockEpoch:
-    """The instant since which the wall clock has run steadily: the start of the server, or the last clock change.
+    """Tracks how long the wall clock has been stable: since the server started, or since the last jump.
 
-    Heartbeat timeouts count from it, or a clock that jumps ahead would expire all of them.
+    Heartbeat timeouts count from that time. Otherwise, a forward jump would expire all of them.
     """
 
     def __init__(self, environment: Environment, started_at: float) -> None:
         self._environment = environment
         self._since = started_at
         self.change: ClockChange | None = None
-        """The last change of the clock since the start of the server."""
+        """The most recent clock jump since the server started."""
         self._offset = environment.now() - environment.monotonic()
 
     def since(self) -> float:
-        """Unix seconds."""
+        """Check for a jump, and return the Unix time since which the clock has been stable."""
         now = self._environment.now()
         offset = now - self._environment.monotonic()
         if abs(offset - self._offset) > JUMP_SECONDS:

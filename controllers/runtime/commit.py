@@ -1,4 +1,4 @@
-"""Stores a decision in one transaction."""
+"""Commits a controller's decision atomically."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from rmctl.store.queue import Claim
 from rmctl.store.specs import managed_fields, texts
 
 CONTROLLER = "controller"
-"""The field manager of the fields that controllers apply to their children."""
+"""The field manager name for fields that controllers apply to their children."""
 
 
 def commit(tx: Tx, claim: Claim, resource: Resource[Any, Any], decision: Decision) -> None:
-    """Store everything that a pass decided, if its claim and the version that it read are still valid.
+    """Store a reconcile's decision, provided that its claim and the resource version it read are still valid.
 
-    Raises ClaimLost, Conflict, InsufficientCapacity or EffectMismatch; then nothing is stored.
+    Raises ClaimLost, Conflict, InsufficientCapacity or EffectMismatch, in which case nothing is stored.
     """
     if resource.deleting:
         queue.check_claim(tx, claim)
@@ -46,16 +46,16 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
         change.apply(tx, resource)
     for key in decision.cancel:
         effects.withdraw(tx, resource.uid, key)
-    wanted = [effects.record(tx, resource, effect) for effect in decision.effects]
+    records = [effects.record(tx, resource, effect) for effect in decision.effects]
     texts.put(tx, decision.texts)
     for child in decision.children:
         _child(tx, resource, child)
-    numbers = [events.add(tx, resource.ref, resource.uid, event) for event in decision.events]
+    event_ids = [events.add(tx, resource.ref, resource.uid, event) for event in decision.events]
     status = decision.status
     if decision.cite is not None and isinstance(status, Status):
-        cited = numbers[decision.events.index(decision.cite)]
+        cited = event_ids[decision.events.index(decision.cite)]
         status = status.model_copy(update={"decision": str(cited)})
-    finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in wanted))
+    finalizers = _finalizers(tx, resource, decision, opened=any(not effect.final for effect in records))
     stored = resources.replace_status(tx, resource, status, finalizers=finalizers)
     for ref in decision.wake:
         queue.enqueue(tx, ref)
@@ -63,23 +63,23 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
 
 
 def _finalizers(tx: Tx, resource: Resource[Any, Any], decision: Decision, *, opened: bool) -> tuple[str, ...]:
-    """The finalizers of the decision, and the runtime's own while an effect is open."""
-    wanted = resource.finalizers if decision.finalizers is None else decision.finalizers
-    kept = tuple(name for name in wanted if name != EFFECTS_FINALIZER)
+    """Return the decision's finalizers, plus the runtime's own finalizer while any effect is open."""
+    desired = resource.finalizers if decision.finalizers is None else decision.finalizers
+    others = tuple(name for name in desired if name != EFFECTS_FINALIZER)
     held = EFFECTS_FINALIZER in resource.finalizers
     if held and not opened:
         opened = effects.any_open(tx, resource.uid)
-    return (*kept, EFFECTS_FINALIZER) if opened else kept
+    return (*others, EFFECTS_FINALIZER) if opened else others
 
 
 def _child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> None:
-    found = resources.find(tx, change.ref)
+    existing = resources.find(tx, change.ref)
     match change:
         case Delete():
-            if found is not None and found.owner == owner.uid:
-                resources.request_deletion(tx, found)
-        case Apply() if found is None:
-            made = resources.create(
+            if existing is not None and existing.owner == owner.uid:
+                resources.request_deletion(tx, existing)
+        case Apply() if existing is None:
+            created = resources.create(
                 tx,
                 change.ref,
                 {**change.initial, **change.spec},
@@ -87,17 +87,19 @@ def _child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> None:
                 finalizers=change.finalizers,
                 owner=owner.uid if change.owned else None,
             )
-            managed_fields.put(tx, made.uid, CONTROLLER, {"spec": change.spec})
-        case Apply() if found.owner == owner.uid and not found.deleting:
-            _reapply(tx, found, change)
+            managed_fields.put(tx, created.uid, CONTROLLER, {"spec": change.spec})
+        case Apply() if existing.owner == owner.uid and not existing.deleting:
+            _reapply(tx, existing, change)
         case Apply():
             return
 
 
-def _reapply(tx: Tx, found: Resource[Any, Any], change: Apply) -> None:
-    """Keep the fields that others set, and remove those that this controller applied before and does not any more."""
-    last: Document = (managed_fields.find(tx, found.uid, CONTROLLER) or {}).get("spec", {})
-    kept = {key: value for key, value in found.document.items() if key not in last}
-    stored = resources.replace(tx, found, document={**kept, **change.spec}, labels={**found.labels, **change.labels})
-    if stored is not found:
-        managed_fields.put(tx, found.uid, CONTROLLER, {"spec": change.spec})
+def _reapply(tx: Tx, existing: Resource[Any, Any], change: Apply) -> None:
+    """Update a child, preserving fields set by others and removing fields that this controller no longer applies."""
+    last_applied: Document = (managed_fields.find(tx, existing.uid, CONTROLLER) or {}).get("spec", {})
+    unmanaged = {key: value for key, value in existing.document.items() if key not in last_applied}
+    stored = resources.replace(
+        tx, existing, document={**unmanaged, **change.spec}, labels={**existing.labels, **change.labels}
+    )
+    if stored is not existing:
+        managed_fields.put(tx, existing.uid, CONTROLLER, {"spec": change.spec})

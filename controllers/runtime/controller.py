@@ -15,27 +15,27 @@ V = TypeVar("V")
 
 
 class Controller(Protocol[R, V]):
-    """The policy of one kind."""
+    """The reconciliation logic for one kind."""
 
     kind: str
 
     def observe(self, resource: R, reader: Any) -> V:
-        """`reader` is the domain's: annotate it as `Reader`, or as the subclass that the controller needs."""
+        """Read the state that `decide` needs. Annotate `reader` as `Reader`, or as the domain's subclass."""
         ...
 
     def decide(self, resource: R, view: V, facts: Facts) -> Decision: ...
 
 
 class Trigger(Protocol):
-    """Enqueues keys from state in memory, inside the reconcile loop's transactions."""
+    """Enqueues keys based on in-memory state, inside the reconcile loop's transactions."""
 
     @property
     def due_at(self) -> float:
-        """When it next needs a transaction, by the monotonic clock."""
+        """The monotonic time at which the trigger next needs a transaction."""
         ...
 
     def start_timer(self) -> bool:
-        """Called after writes. Returns whether `due_at` has moved closer."""
+        """Called after writes. Returns True if `due_at` has moved earlier."""
         ...
 
     def run(self, tx: Tx, *, busy: bool) -> None:
@@ -48,16 +48,16 @@ class Trigger(Protocol):
 
 
 class Domain(Protocol):
-    """The state that a set of controllers shares beyond the store. The runtime treats it as opaque."""
+    """State outside the store that a set of controllers shares. The runtime treats it as opaque."""
 
     @property
     def trigger(self) -> Trigger: ...
     @property
     def max_attempts(self) -> int:
-        """How often one reconcile decides again after the ledger has refused its decision."""
+        """The maximum number of attempts per reconcile when the ledger rejects its decision."""
         ...
 
     def reader(self, tx: Tx, server_started_at: float) -> Reader: ...
     def seen(self) -> Document:
-        """Identifies the shared state, so that a decision can be replayed."""
+        """Return the version of the shared state, so that a decision can be replayed."""
         ...

@@ -1,4 +1,4 @@
-"""The decision of a pass, as plain values that the runtime stores in one transaction."""
+"""The result of a reconcile, expressed as plain values that the runtime commits in one transaction."""
 
 from __future__ import annotations
 
@@ -16,41 +16,41 @@ from rmctl.store.db.transaction import Tx
 
 
 class Change(Protocol):
-    """A frozen value that describes a write outside the deciding resource and its children."""
+    """An immutable description of a write to something other than the reconciled resource or its children."""
 
     def apply(self, tx: Tx, owner: Resource[Any, Any], /) -> None:
-        """Write it for the deciding resource. A StoreError refuses the whole decision."""
+        """Perform the write on behalf of the reconciled resource. A StoreError rejects the whole decision."""
         ...
 
 
 @dataclass(frozen=True)
 class Apply:
-    """Create or update a child. An equal spec writes nothing.
+    """Create or update a child. An unchanged spec causes no write.
 
-    The deciding resource owns the child, and the child is deleted with it, unless `owned` is false: then it is only
-    created, and never changed afterwards.
+    By default, the reconciled resource owns the child, and the child is deleted with it. If `owned` is False, the child
+    is only created and never updated.
     """
 
     ref: Ref
     spec: Document
     labels: Mapping[str, str] = field(default_factory=dict)
     initial: Document = field(default_factory=dict)
-    """Fields of the spec that are only set when the child is created."""
+    """Spec fields that are set only when the child is created."""
     finalizers: tuple[str, ...] = ()
-    """Set when the child is created."""
+    """Set only when the child is created."""
     owned: bool = True
 
 
 @dataclass(frozen=True)
 class Delete:
-    """Delete a child; repeating it changes nothing."""
+    """Delete a child. Idempotent."""
 
     ref: Ref
 
 
 @dataclass(frozen=True)
 class Label:
-    """Set a label of another resource, or remove it if `value` is None."""
+    """Set a label on another resource, or remove it if `value` is None."""
 
     ref: Ref
     key: str
@@ -65,49 +65,49 @@ class Label:
 
 @dataclass(frozen=True)
 class Facts:
-    """Everything that `decide` may use beside the resource and its view.
+    """The inputs to `decide` other than the resource and its view.
 
-    `now` is in unix seconds, and `seed` is random for each pass. `excluded` are nodes whose capacity another pass has
-    taken during this one, with the reason.
+    `now` is a Unix time, and `seed` is random for each reconcile. `excluded` maps nodes whose capacity was claimed
+    concurrently during this reconcile to the reason.
     """
 
     now: float
     seed: int = 0
     excluded: Mapping[str, str] = field(default_factory=dict)
     conflicts: int = 0
-    """The number of lost races if there were too many, else 0. The pass then only reports them."""
+    """The number of capacity conflicts if the retry limit was reached, else 0. If set, `decide` only reports it."""
     seen: Document = field(default_factory=dict)
-    """The state of the fleet view, from which the decision can be replayed."""
+    """The version of the fleet view, which allows the decision to be replayed."""
     clock_set_at: float | None = None
-    """When the wall clock was last changed since the start of the server, by the new clock."""
+    """The time of the last wall clock jump since the server started, according to the new clock."""
 
 
 @dataclass(frozen=True)
 class Decision:
-    """Everything that a pass concluded.
+    """The complete result of a reconcile.
 
-    `requeue_after` is in seconds; None means that the resource is settled. `finalizers` None keeps them. A status that
-    is not given is kept; None clears it, apart from the conditions.
+    `requeue_after` is in seconds; None means that the resource is settled. If `finalizers` is None, they are unchanged.
+    An omitted status is left unchanged, and a status of None clears everything except the conditions.
     """
 
     status: Status | Kept | None = Kept.STATUS
     finalizers: tuple[str, ...] | None = None
     children: tuple[Apply | Delete, ...] = ()
     texts: Mapping[str, str] = field(default_factory=dict)
-    """The texts whose digests are in the specs of the children."""
+    """The file contents that the children's specs refer to, keyed by digest."""
     changes: tuple[Change, ...] = ()
     claims: tuple[Change, ...] = ()
-    """Changes to the capacity ledger. They follow `changes`, and may use capacity that those add."""
+    """Changes to the capacity ledger. They are applied after `changes`, and may use capacity that those add."""
     guards: tuple[Change, ...] = ()
     """Checked after the claims."""
     effects: tuple[Effect, ...] = ()
     cancel: tuple[str, ...] = ()
-    """Keys of own effects that are not wanted any more. An effect that was never tried is rejected as cancelled by the
-    commit. An effect that was tried is observed first, and rejected as cancelled if it has not happened."""
+    """The keys of this resource's effects to cancel. The commit rejects an effect that was never attempted. An effect
+    that was attempted is observed first, and is rejected as cancelled only if it was not applied."""
     events: tuple[Event, ...] = ()
     cite: Event | None = None
-    """One of the events, whose id the commit writes into the status field `decision`."""
+    """The event, from `events`, whose id the commit stores in the `decision` status field."""
     wake: tuple[Ref, ...] = ()
     requeue_after: float | None = None
     remove: bool = False
-    """Delete the resource: it has served its purpose."""
+    """Delete the resource because it is no longer needed."""

@@ -1,4 +1,4 @@
-"""The interface of an effect driver, through which a provider carries out effects."""
+"""The effect driver interface, through which providers apply effects."""
 
 from __future__ import annotations
 
@@ -8,41 +8,41 @@ from typing import Any, Literal, Protocol, runtime_checkable
 from rmctl.resources.records.effect import Answer, EffectRecord, Observation
 
 Safety = Literal["token", "condition", "observation"]
-"""Why a second try does not repeat an effect. `token`: the provider acts once for each `effect.id`. `condition`: the
-request names the state that it starts from. `observation`: the driver finds an earlier result by tag or key."""
+"""The reason why retrying an effect is safe. `token`: the provider deduplicates by `effect.id`. `condition`: the
+request has a precondition. `observation`: the driver finds an earlier result by tag or key."""
 
 
 class EffectDriver(Protocol):
-    """Carries out the effects of one provider.
+    """Applies the effects for one provider.
 
-    `creates` lists the effect kinds that create something. They are not applied for a resource that is being deleted.
+    `creates` lists the effect kinds that create something. These are skipped if their owner is being deleted.
     """
 
     provider: str
     creates: frozenset[str]
     safe: Mapping[str, Safety]
-    """Every supported effect kind, and why a second try does not repeat it."""
+    """Maps each supported effect kind to the reason why it is safe to retry."""
 
     def observe(self, effect: EffectRecord, reader: Any) -> Observation:
-        """Find out whether the effect has happened, without changing anything. `reader` is the domain's."""
+        """Check whether the effect has been applied, without changing anything. The domain supplies `reader`."""
         ...
 
     def apply(self, effect: EffectRecord) -> Answer:
-        """Carry the effect out, once for each `effect.id`. May block up to the provider's deadline."""
+        """Apply the effect, at most once per `effect.id`. May block until the provider's timeout."""
         ...
 
 
 @runtime_checkable
 class PostingDriver(EffectDriver, Protocol):
-    """A driver whose calls need no waiting thread: many orders are under way at once."""
+    """A non-blocking driver, which can have many commands in flight without using a thread for each."""
 
     answer_seconds: float
-    """How long an answer may take."""
+    """The timeout for a response."""
 
-    def post(self, effect: EffectRecord, answered: Callable[[Answer], None]) -> Answer | None:
-        """Like `apply`, without waiting. Returns an answer if nothing was sent, else calls `answered` later, once."""
+    def post(self, effect: EffectRecord, on_response: Callable[[Answer], None]) -> Answer | None:
+        """Like `apply`, but non-blocking. Returns a result if nothing was sent; otherwise calls back exactly once."""
         ...
 
     def give_up(self, effect: EffectRecord) -> Answer | None:
-        """Wait no longer for the answer, and return one in its place. None if it has come meanwhile."""
+        """Stop waiting and return a timeout result, or None if the response has already arrived."""
         ...

@@ -1,4 +1,4 @@
-"""Applies effects: claim, observe if attempted before, apply, and store the outcome."""
+"""The effect workers, which claim an effect, observe it if it was attempted before, apply it and store the result."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from rmctl.store.store import Store, notes_of
 log = structlog.get_logger("rmctl.effect")
 OBSERVE_AGAIN_SECONDS = 5.0
 MAX_POSTED = 1000
-"""The maximum number of a provider's commands that are awaiting a response."""
+"""The maximum number of in-flight commands per provider."""
 MAX_RESPONSE_SECONDS = 60.0
-"""A command times out after this long, even if its target is still responding to others."""
+"""The hard timeout for a command, which applies even if its target is still responding to other commands."""
 
 
 @dataclass(frozen=True)
@@ -45,19 +45,19 @@ class Answered:
 
 @dataclass(frozen=True)
 class Posted:
-    """A command that has been awaiting its response since `began`, by the monotonic clock."""
+    """An in-flight command, sent at the monotonic time `began`."""
 
     claim: EffectClaim
     began: float
 
 
 class EffectWorkers:
-    """Applies the effects of one provider with `workers` threads. A slow provider delays only its own effects.
+    """Applies one provider's effects using `workers` threads, so a slow provider delays only its own effects.
 
-    A `PostingDriver`'s commands await their responses without occupying a worker.
+    A `PostingDriver`'s in-flight commands do not occupy a worker.
 
-    The manager starts and stops it. Every effect is on record before its driver is called, and an effect that may have
-    happened is observed before it is tried again. A task of its own stores the outcomes, so that workers do not wait.
+    The manager starts and stops it. Every effect is recorded before its driver is called, and is observed before a
+    retry if it may already have been applied. A separate task stores the outcomes, so workers never wait for writes.
     """
 
     def __init__(
@@ -81,9 +81,9 @@ class EffectWorkers:
         self._dry = dry
         self._posting = driver if isinstance(driver, PostingDriver) else None
         self._posted: dict[str, Posted] = {}
-        """By effect id."""
-        self._heard: dict[str, float] = {}
-        """When each target last responded to a command, by the monotonic clock."""
+        """Keyed by effect id."""
+        self._last_response: dict[str, float] = {}
+        """The monotonic time of each target's last response."""
         provider = driver.provider
         self._workers: WorkerPool[EffectClaim] = WorkerPool(
             store,
@@ -95,8 +95,8 @@ class EffectWorkers:
             max_claims=workers,
             extra_claims=lambda: 0 if self._posting is None else MAX_POSTED - len(self._posted),
         )
-        self._answered: deque[Answered] = deque()
-        self._answer_signal = environment.signal()
+        self._results: deque[Answered] = deque()
+        self._result_signal = environment.signal()
         self._stopping = False
         self._stop_at = math.inf
         self._task: Task | None = None
@@ -108,11 +108,11 @@ class EffectWorkers:
         self._workers.start()
 
     def stop(self, timeout: float = 5.0) -> None:
-        """Store the outcome of calls that finish in time; the next server observes the others."""
+        """Store the outcomes of calls that finish within the timeout. The next server observes the rest."""
         self._workers.stop(timeout)
         self._stop_at = self._environment.monotonic() + timeout
         self._stopping = True
-        self._answer_signal.set()
+        self._result_signal.set()
         if self._task is not None:
             self._task.join(2 * timeout)
 
@@ -122,12 +122,19 @@ class EffectWorkers:
         return effects.claim(tx, self._driver.provider, limit=limit, token=self._environment.token)
 
     def _next_due(self, tx: Tx) -> float | None:
-        """None while effects are held: resuming them makes them due."""
+        """Return when the next effect is due, or None while effects are held. Resuming makes them due."""
         return None if pauses.find_hold(tx) is not None else effects.next_due(tx, self._driver.provider)
 
-    def _soonest(self, notes: Sequence[object]) -> float | None:
-        mine = self._driver.provider
-        return min((note.at for note in notes_of(notes, EffectDue) if note.provider == mine), default=None)
+    def _soonest(self, notifications: Sequence[object]) -> float | None:
+        provider = self._driver.provider
+        return min(
+            (
+                notification.at
+                for notification in notes_of(notifications, EffectDue)
+                if notification.provider == provider
+            ),
+            default=None,
+        )
 
     def _work(self) -> None:
         while claims := self._workers.pop(1 if self._posting is None else MAX_POSTED):
@@ -136,68 +143,68 @@ class EffectWorkers:
     def _try_all(self, claims: Sequence[EffectClaim]) -> None:
         deleting = self._deleting(claims)
         for claim in claims:
-            answered = self._try(claim, deleting)
-            if answered is not None:
-                self._answered.append(answered)
-        self._answer_signal.set()
+            result = self._try(claim, deleting)
+            if result is not None:
+                self._results.append(result)
+        self._result_signal.set()
 
     def _write_receipts(self) -> None:
         while True:
-            self._answer_signal.wait(self._seconds_left())
-            self._answer_signal.clear()
+            self._result_signal.wait(self._seconds_left())
+            self._result_signal.clear()
             stopping = self._stopping
             self._give_up_late()
-            while answered := self._take_answered():
-                self._store_all(answered)
+            while results := self._take_answered():
+                self._store_all(results)
             if stopping and (not self._posted or self._environment.monotonic() >= self._stop_at):
                 return
 
     def _seconds_left(self) -> float | None:
-        """The time until the next command times out; None if no response is outstanding."""
-        first = min(map(self._give_up_at, tuple(self._posted.values())), default=None)
+        """Return the seconds until the next command times out, or None if no command is in flight."""
+        first = min(map(self._deadline_of, tuple(self._posted.values())), default=None)
         return None if first is None else max(min(first, self._stop_at) - self._environment.monotonic(), 0.0)
 
-    def _give_up_at(self, posted: Posted) -> float:
-        """By the monotonic clock. Each response from a target extends the timeout of its other commands."""
+    def _deadline_of(self, posted: Posted) -> float:
+        """Return the monotonic deadline. Each response from a target extends the timeout of its other commands."""
         assert self._posting is not None
-        heard = max(posted.began, self._heard.get(posted.claim.record.target, 0.0))
-        return min(heard + self._posting.answer_seconds, posted.began + MAX_RESPONSE_SECONDS)
+        last_activity = max(posted.began, self._last_response.get(posted.claim.record.target, 0.0))
+        return min(last_activity + self._posting.answer_seconds, posted.began + MAX_RESPONSE_SECONDS)
 
     def _give_up_late(self) -> None:
         if not self._posted:
-            self._heard.clear()
+            self._last_response.clear()
         now = self._environment.monotonic()
         for posted in tuple(self._posted.values()):
-            if self._posting is not None and self._give_up_at(posted) <= now:
-                answer = self._posting.give_up(posted.claim.record)
-                if answer is not None:
-                    self._take_answer(answer, posted, timed_out=True)
+            if self._posting is not None and self._deadline_of(posted) <= now:
+                response = self._posting.give_up(posted.claim.record)
+                if response is not None:
+                    self._on_response(response, posted, timed_out=True)
 
-    def _take_answer(self, answer: Answer, posted: Posted, *, timed_out: bool = False) -> None:
-        """Called by the driver, in any thread."""
+    def _on_response(self, response: Answer, posted: Posted, *, timed_out: bool = False) -> None:
+        """Handle a response. The driver may call this from any thread."""
         if self._posted.pop(posted.claim.record.id, None) is not None:
-            if not (timed_out or isinstance(answer, Unknown)):
-                self._heard[posted.claim.record.target] = self._environment.monotonic()
-            self._answered.append(self._answer(posted.claim, answer, posted.began))
-            self._answer_signal.set()
+            if not (timed_out or isinstance(response, Unknown)):
+                self._last_response[posted.claim.record.target] = self._environment.monotonic()
+            self._results.append(self._answer(posted.claim, response, posted.began))
+            self._result_signal.set()
 
     def _take_answered(self) -> list[Answered]:
-        return [self._answered.popleft() for _ in range(len(self._answered))]
+        return [self._results.popleft() for _ in range(len(self._results))]
 
-    def _store_all(self, answered: list[Answered]) -> None:
+    def _store_all(self, results: list[Answered]) -> None:
         failed: Failed | None = None
         debugging = log.is_enabled_for(logging.DEBUG)
-        requests = self._store.write_all([attempt.receipt for attempt in answered])
-        for attempt, stored in zip(answered, requests, strict=True):
+        requests = self._store.write_all([attempt.receipt for attempt in results])
+        for attempt, stored in zip(results, requests, strict=True):
             record = attempt.claim.record
             if isinstance(stored.error, ClaimLost):
                 continue
             if isinstance(stored.error, Failed) and not self._stopping:
-                self._answered.append(attempt)
+                self._results.append(attempt)
                 failed = stored.error
                 continue
             if stored.error is not None:
-                log.error("receipt failed", effect=record.id, error=str(stored.error))
+                log.error("failed to store effect outcome", effect=record.id, error=str(stored.error))
                 continue
             if attempt.outcome == "applied" and not debugging:
                 continue
@@ -214,18 +221,18 @@ class EffectWorkers:
             self._workers.writer.rest(failed)
 
     def _try(self, claim: EffectClaim, deleting: Collection[str] | None) -> Answered | None:
-        """One attempt. `deleting` are the uids of owners that are being deleted, None if they could not be read."""
+        """Make one attempt. `deleting` holds the uids of owners being deleted, or is None if they could not be read."""
         began = self._environment.monotonic()
         try:
-            answer, recovered = self._attempt(claim, deleting, began)
-        except ObserveFailed as failed:
-            receipt = partial(self._unobserved, claim=claim, error=str(failed))
+            response, recovered = self._attempt(claim, deleting, began)
+        except ObserveFailed as error:
+            receipt = partial(self._unobserved, claim=claim, error=str(error))
             return Answered(claim, receipt, "unobserved", self._seconds_since(began))
-        return None if answer is None else self._answer(claim, answer, began, recovered=recovered)
+        return None if response is None else self._answer(claim, response, began, recovered=recovered)
 
-    def _answer(self, claim: EffectClaim, answer: Answer, began: float, *, recovered: bool = False) -> Answered:
-        receipt = partial(self._receipt, claim=claim, answer=answer, recovered=recovered)
-        return Answered(claim, receipt, type(answer).__name__.lower(), self._seconds_since(began))
+    def _answer(self, claim: EffectClaim, response: Answer, began: float, *, recovered: bool = False) -> Answered:
+        receipt = partial(self._receipt, claim=claim, response=response, recovered=recovered)
+        return Answered(claim, receipt, type(response).__name__.lower(), self._seconds_since(began))
 
     def _seconds_since(self, began: float) -> float:
         return round(self._environment.monotonic() - began, 6)
@@ -233,30 +240,28 @@ class EffectWorkers:
     def _attempt(
         self, claim: EffectClaim, deleting: Collection[str] | None, began: float
     ) -> tuple[Answer | None, bool]:
-        """The answer, and whether an earlier attempt had succeeded. An effect tried before is observed first.
+        """Return the result, and True if an earlier attempt had succeeded. A retried effect is observed first.
 
-        The answer is None if it will come later.
+        The result is None if it will arrive asynchronously.
         """
         effect = claim.record
         if effect.kind in self._driver.creates and deleting is None:
-            raise ObserveFailed("its owner cannot be read")
+            raise ObserveFailed("cannot read the effect's owner")
         unwanted = effect.cancelled or (effect.kind in self._driver.creates and effect.uid in (deleting or ()))
         if effect.attempts > 1:
-            seen = self._observe(effect)
-            if not isinstance(seen, Absent):
-                return seen, isinstance(seen, Applied)
+            observation = self._observe(effect)
+            if not isinstance(observation, Absent):
+                return observation, isinstance(observation, Applied)
         if unwanted:
             return Rejected(effects.UNWANTED, code="cancelled"), False
         if not effect.whole:
-            return Rejected(
-                "its record does not match its fingerprint, so the driver was not called", code="DAMAGED"
-            ), False
+            return Rejected("not applied: the stored record does not match its fingerprint", code="DAMAGED"), False
         if self._membership is not None and not self._membership.covers(effect.started_at or 0.0):
-            raise ObserveFailed("the lease of this server has run out since it took the effect")
+            raise ObserveFailed("this server's lease expired after it claimed the effect")
         try:
             return (self._driver.apply(effect) if self._posting is None else self._post(claim, began)), False
         except Exception as error:  # the call may have succeeded before the driver raised
-            log.exception("apply raised", effect=effect.id)
+            log.exception("effect driver raised an exception", effect=effect.id)
             return Unknown(f"{type(error).__name__}: {error}"), False
 
     def _post(self, claim: EffectClaim, began: float) -> Answer | None:
@@ -264,38 +269,38 @@ class EffectWorkers:
         effect, posted = claim.record, Posted(claim, began)
         self._posted[effect.id] = posted
         try:
-            answer = self._posting.post(effect, partial(self._take_answer, posted=posted))
+            response = self._posting.post(effect, partial(self._on_response, posted=posted))
         except Exception:
             self._posted.pop(effect.id, None)
             raise
-        if answer is not None:
+        if response is not None:
             del self._posted[effect.id]
-        return answer
+        return response
 
     def _observe(self, effect: EffectRecord) -> Observation:
         try:
             with self._store.read() as tx:
                 return self._driver.observe(effect, self._domain.reader(tx, self._started_at))
-        except Exception as error:  # the record stays as it is
+        except Exception as error:  # leave the record unchanged
             raise ObserveFailed(f"{type(error).__name__}: {error}") from error
 
     def _deleting(self, claims: Sequence[EffectClaim]) -> frozenset[str] | None:
-        """The owners that are being deleted or are gone, by uid. None if the database cannot be read now."""
+        """Return the uids of owners that are deleted or being deleted, or None if the database cannot be read."""
         creating = {claim.record.uid for claim in claims if claim.record.kind in self._driver.creates}
         if not creating:
             return frozenset()
         try:
             with self._store.read() as tx:
                 return frozenset(creating - resource_rows.find_living(tx, sorted(creating)))
-        except Failed as failed:
-            log.warning("the owners of effects cannot be read", error=str(failed))
+        except Failed as error:
+            log.warning("cannot read effect owners", error=str(error))
             return None
-        except Exception:  # whether the effects are still wanted is unknown: they are tried again later
-            log.exception("the owners of effects cannot be read")
+        except Exception:  # the effects may no longer be wanted, so retry them later
+            log.exception("cannot read effect owners")
             return None
 
-    def _receipt(self, tx: Tx, *, claim: EffectClaim, answer: Answer, recovered: bool) -> None:
-        stored = effects.answer(tx, claim, answer)
+    def _receipt(self, tx: Tx, *, claim: EffectClaim, response: Answer, recovered: bool) -> None:
+        stored = effects.answer(tx, claim, response)
         event = _event(stored, recovered=recovered)
         if event is not None:
             events.add(tx, stored.owner, stored.uid, event)
@@ -319,14 +324,14 @@ class ObserveFailed(Exception):
 
 
 def _event(effect: EffectRecord, *, recovered: bool) -> Event | None:
-    """The event for an effect that failed, or that had already happened; None for the others."""
-    words = effect.words
+    """Return the event for an effect that failed or had already been applied, or None otherwise."""
+    description = effect.words
     match effect.state:
         case "applied" if recovered:
-            return Event("EffectRecovered", f"{words}: found as {effect.external_ref}")
+            return Event("EffectRecovered", f"{description}: already applied as {effect.external_ref}")
         case "rejected" if effect.code != "cancelled":
-            return Event("EffectRejected", f"{words}: {effect.error}", "Warning")
+            return Event("EffectRejected", f"{description}: {effect.error}", "Warning")
         case "indeterminate":
-            return Event("EffectIndeterminate", f"{words}: {effect.error}", "Warning")
+            return Event("EffectIndeterminate", f"{description}: {effect.error}", "Warning")
         case _:
             return None

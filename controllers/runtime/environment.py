@@ -1,4 +1,4 @@
-"""The environment of production: threads, real clocks, the operating system's randomness."""
+"""The production environment: threads, real clocks and operating system randomness."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ import structlog
 
 log = structlog.get_logger("rmctl.task")
 SWITCH_SECONDS = 0.0005
-"""Threads must yield this often so that the event loop answers within milliseconds beside busy ones."""
+"""The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
 COLLECT_AFTER = 20_000
-"""New objects between two garbage collections: most objects of a server die at once or live long."""
+"""The number of allocations between garbage collections. Most objects are either short-lived or long-lived."""
 AGAIN_SECONDS = 1.0
 
 
 def settle_in() -> None:
-    """Set the interpreter up for a process of many threads that runs for long."""
+    """Tune the interpreter for a long-running process with many threads."""
     sys.setswitchinterval(SWITCH_SECONDS)
     gc.set_threshold(COLLECT_AFTER)
     gc.freeze()
@@ -32,9 +32,9 @@ def settle_in() -> None:
 
 
 class Threads:
-    """The production environment: tasks are threads, and the time is the machine's.
+    """The production environment, which runs tasks as threads and uses the system clock.
 
-    A task that fails is restarted, since a server without one of its workers would look healthy and do less.
+    Failed tasks are restarted, since a server that is missing a worker would still look healthy.
     """
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Threads:
             while True:
                 try:
                     return target()
-                except BaseException:  # also SystemExit: the task is needed
+                except BaseException:  # including SystemExit, since the task must keep running
                     log.exception("task failed", task=name)
                     time.sleep(AGAIN_SECONDS)
 
@@ -85,11 +85,11 @@ class Threads:
 
 
 class FifoEvent:
-    """An event that wakes its waiters one after the other.
+    """An event that wakes its waiters one at a time.
 
-    It is a lock that is held while the event is not set; each waiter that acquires it releases it for the next.
-    `threading.Event` wakes all waiters together, which makes a write cost half as much again with 64 callers. Only a
-    sole waiter may clear it.
+    It is a lock that is held while the event is unset; each waiter acquires it and then releases it for the next.
+    `threading.Event` wakes all waiters simultaneously, which makes writes 50% more expensive with 64 callers. It may be
+    cleared only if there is a single waiter.
     """
 
     __slots__ = ("_lock", "_open")
@@ -102,7 +102,7 @@ class FifoEvent:
     def set(self) -> None:
         if not self._open:
             self._open = True
-            self._pass_on()
+            self._wake_next()
 
     def clear(self) -> None:
         self._open = False
@@ -112,17 +112,17 @@ class FifoEvent:
         return self._open
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait up to `timeout` seconds, and return whether the event is set."""
+        """Wait up to `timeout` seconds, and return True if the event is set."""
         if timeout is not None:
             if not self.is_set() and self._lock.acquire(timeout=timeout) and self.is_set():
-                self._pass_on()
+                self._wake_next()
             return self.is_set()
         while not self.is_set():
             self._lock.acquire()
             if self.is_set():
-                self._pass_on()
+                self._wake_next()
         return True
 
-    def _pass_on(self) -> None:
-        with suppress(RuntimeError):  # another thread has released it already
+    def _wake_next(self) -> None:
+        with suppress(RuntimeError):  # another thread has already released it
             self._lock.release()

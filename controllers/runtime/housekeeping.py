@@ -1,4 +1,4 @@
-"""Records usage, and deletes old and orphaned rows in small writes."""
+"""Records usage, and deletes old and orphaned rows in small batches."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from rmctl.store.store import Store
 log = structlog.get_logger("rmctl.upkeep")
 DAY_SECONDS = 86_400.0
 AT_ONCE = 500
-"""Rows deleted by one write."""
+"""The maximum number of rows deleted per write."""
 Chore = Callable[[Tx], Iterable[Callable[[Tx], None]]]
-"""Reads a snapshot, and returns writes that each run in a transaction of their own."""
+"""Reads a snapshot and returns a list of writes, each of which runs in its own transaction."""
 
 
 @dataclass(frozen=True)
 class Retention:
-    """`revisions` are kept for watches, and checked every `look_seconds`; finished work is kept for `days`."""
+    """Retains `revisions` changes for watches, and finished work for `days`. The check runs periodically."""
 
     revisions: int = 50_000
     days: float = 30.0
@@ -38,15 +38,15 @@ class Retention:
 
 
 class Housekeeping:
-    """The task that runs retention. The manager starts and stops it; work that is left is done after the next start."""
+    """The background task that enforces retention. Work left unfinished at shutdown resumes after the next start."""
 
-    def __init__(self, store: Store, environment: Environment, kept: Retention, chores: Sequence[Chore]) -> None:
+    def __init__(self, store: Store, environment: Environment, policy: Retention, chores: Sequence[Chore]) -> None:
         self._chores = chores
         self._store = store
         self._environment = environment
-        self._kept = kept
+        self._policy = policy
         self._writer = RetryingWriter(store, environment)
-        self._task = PeriodicTask(environment, "upkeep", self._run_if_leader, kept.look_seconds)
+        self._task = PeriodicTask(environment, "upkeep", self._run_if_leader, policy.look_seconds)
 
     def start(self) -> None:
         self._task.start()
@@ -56,9 +56,9 @@ class Housekeeping:
         self._task.stop()
 
     def run_due(self) -> None:
-        """Record usage, drop old revisions, run the chores, and once a day drop everything else that is too old."""
-        if hurried := self._writer.write(retention.reschedule_after_clock_change):
-            log.warning("the clock was set back", due_now=hurried)
+        """Record usage, compact old revisions and run the chores. Once a day, also delete all other expired data."""
+        if rescheduled := self._writer.write(retention.reschedule_after_clock_change):
+            log.warning("system clock moved backwards", due_now=rescheduled)
         self._writer.write(usage.record)
         self.compact()
         self.run_chores()
@@ -68,12 +68,12 @@ class Housekeeping:
             self.sweep()
 
     def compact(self) -> int:
-        """Drop the revisions that watches can no longer ask for, and return their number."""
+        """Delete the revisions that are beyond the watch retention limit, and return how many were deleted."""
         dropped = 0
         while not self._writer.over:
-            some = self._writer.write(partial(changes.compact, keep=self._kept.revisions, most=AT_ONCE))
-            dropped += some
-            if some < AT_ONCE:
+            count = self._writer.write(partial(changes.compact, keep=self._policy.revisions, most=AT_ONCE))
+            dropped += count
+            if count < AT_ONCE:
                 break
         if dropped:
             self._writer.write(placement_log.compact)
@@ -87,24 +87,24 @@ class Housekeeping:
                 self._writer.write(write)
 
     def sweep(self) -> None:
-        """Delete everything that is old enough, and orphans."""
-        before = self._environment.now() - self._kept.days * DAY_SECONDS
+        """Delete all expired and orphaned rows."""
+        before = self._environment.now() - self._policy.days * DAY_SECONDS
         with self._store.read() as tx:
             effects, events = retention.old_effects(tx, before), retention.old_events(tx, before)
-            strays, unused = removal.find_orphans(tx), texts.unused(tx)
+            orphans, unused = removal.find_orphans(tx), texts.unused(tx)
         self._drop(effects, retention.drop_effects)
         self._drop(events, partial(retention.drop_events, before=before))
         for start in range(0, len(unused), AT_ONCE):
             self._writer.write(partial(texts.drop, digests=unused[start : start + AT_ONCE]))
         credentials = self._writer.write(partial(retention.drop_credentials, before=before))
         runs = self._writer.write(partial(workflow_runs.drop_old, before=before, most=AT_ONCE))
-        for uid in strays:
+        for uid in orphans:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
         while self._writer.write(partial(generations.drop_deleted, most=AT_ONCE)) == AT_ONCE:
             pass
         self._writer.write(retention.note_sweep)
-        gone = {"effects": len(effects), "events": len(events), "credentials": credentials}
-        log.debug("swept", orphans=len(strays), runs=runs, **gone)
+        deleted = {"effects": len(effects), "events": len(events), "credentials": credentials}
+        log.debug("swept", orphans=len(orphans), runs=runs, **deleted)
 
     def _drop(self, keys: Keys, drop: Callable[..., None]) -> None:
         for start in range(0, len(keys), AT_ONCE):

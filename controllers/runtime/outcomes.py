@@ -1,4 +1,4 @@
-"""Records how a reconcile ended: in the work queue, on the resource and in the log."""
+"""Records the outcome of each reconcile in the work queue, on the resource and in the log."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ class Outcomes:
         return backoff(errors, self._environment.random())
 
     def run(self, claim: Claim, reconcile: Callable[[LogFields], str], tx: Tx | None = None) -> None:
-        """Call `reconcile`, which ends the claim and returns its outcome. If it raises, end the claim here.
+        """Call `reconcile`, which releases the claim and returns its outcome. If it raises, release the claim here.
 
-        `tx` is the transaction that holds a claim without a lease. Errors that doom it are raised, not recorded.
+        `tx` is the transaction that holds a claim without a lease. Errors that abort it are raised, not recorded.
         """
         started_at = self._environment.monotonic()
         fields: LogFields = {}
@@ -63,7 +63,7 @@ class Outcomes:
         except Exception as error:
             if tx is not None and isinstance(error, Failed | TransactionLost):
                 raise
-            if tx is not None and not tx.is_open:  # whatever the error says, the controller is not to blame
+            if tx is not None and not tx.is_open:  # the transaction failed, so this is not a controller error
                 raise TransactionLost from translate_error(error)
             outcome = self._handle_error(claim, error, fields, tx)
         self._log(claim, outcome, started_at, fields)
@@ -73,7 +73,7 @@ class Outcomes:
         match error:
             case Stopped():
                 outcome, end = "stopped", partial(queue.release, claim=claim)
-            case Conflict() if tx is None:  # within a transaction there is no race to lose
+            case Conflict() if tx is None:  # a conflict inside a transaction cannot be a race
                 outcome, end = "conflict", partial(self._rerun, claim=claim, conflict=error)
                 fields["reason"] = str(error)
             case ExpectedFailure() | Failed():
@@ -82,7 +82,7 @@ class Outcomes:
             case _:
                 outcome, end = "failed", partial(self._fail, claim=claim, error=error)
                 fields["reason"] = type(error).__name__
-                log.error("pass failed", kind=claim.ref.kind, name=claim.ref.name, exc_info=error)
+                log.error("reconcile failed", kind=claim.ref.kind, name=claim.ref.name, exc_info=error)
         write = partial(self._end_claim, claim=claim, end=end)
         try:
             self._writer.write(write) if tx is None else write(tx)
@@ -100,7 +100,7 @@ class Outcomes:
         except (ClaimLost, Failed, TransactionLost):
             raise
         except Exception:  # the resource's rows are damaged, but the key still has to back off
-            log.exception("the failure of a pass could not be stored")
+            log.exception("cannot record the reconcile failure")
             queue.fail(tx, claim, self.backoff(claim.errors + 1))
 
     def _rerun(self, tx: Tx, claim: Claim, conflict: Conflict) -> None:
@@ -128,10 +128,10 @@ class Outcomes:
 
 
 def record_failure(tx: Tx, claim: Claim, error: Exception) -> None:
-    """Add an event and set Ready to False, leaving the rest of the status unchanged. A damaged row is left alone.
+    """Record an event and set Ready to False, leaving the rest of the status unchanged. Damaged rows are skipped.
 
-    A first error does not change a Ready condition of the current generation. A custom resource loses its Stalled
-    condition, because its definition has evidently loaded.
+    The first error does not change a Ready condition for the current generation. A custom resource's Stalled condition
+    is removed, because its definition has evidently loaded.
     """
     text = str(error) if isinstance(error, ExpectedFailure) else f"{type(error).__name__}: {_cause(error)}"
     message = text[:MAX_MESSAGE_LENGTH]
@@ -140,7 +140,7 @@ def record_failure(tx: Tx, claim: Claim, error: Exception) -> None:
         return
     replaced = ("Ready", "Stalled") if isinstance(resource.status, DefinedStatus) else ("Ready",)
     others = tuple(other for other in resource.status.conditions if other.type not in replaced)
-    ready = condition("Ready", False, FAILING_REASON, f"cannot be reconciled, and is retried: {message}")
+    ready = condition("Ready", False, FAILING_REASON, f"failed to reconcile and will be retried: {message}")
     resources.replace_status(tx, resource, resource.status.model_copy(update={"conditions": (ready, *others)}))
 
 
@@ -150,12 +150,12 @@ def _is_ready_current(resource: Resource[Any, Any]) -> bool:
 
 
 def _cause(error: Exception) -> str:
-    """Leaves out numbers that vary, so that repeated errors are counted in one event."""
-    return f"{error.what} is over its limit of {error.limit} bytes" if isinstance(error, TooLarge) else str(error)
+    """Describe the error without numbers that vary, so that repeated errors are aggregated into one event."""
+    return f"{error.what} exceeds the limit of {error.limit} bytes" if isinstance(error, TooLarge) else str(error)
 
 
 def _add_event(tx: Tx, claim: Claim, event: Event) -> Resource[Any, Any] | None:
-    """Returns the resource, or None if it is gone or damaged."""
+    """Record the event and return the resource, or return None if the resource is deleted or damaged."""
     try:
         resource = resources.find(tx, claim.ref)
     except Corrupt:

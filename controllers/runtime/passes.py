@@ -4,13 +4,13 @@
 #    it calls `run`, which claims the ready keys one at a time, without a lease.
 # 2. The key's controller observes the open transaction, including everything that earlier reconciles stored in it, and
 #    decides.
-# 3. `commit` stores the decision as a part of the same transaction. If that fails, none of it is stored, and the key is
+# 3. `commit` stores the decision as part of the same transaction. If that fails, none of it is stored, and the key is
 #    retried after a backoff. If the ledger lacks capacity, the controller decides again without that node.
 # 4. The decision may enqueue more keys, such as those of a new job or of its owner. They are reconciled next.
 # 5. After COMMIT the effect workers apply the recorded effects.
 #
-# A transaction runs a bounded number of reconciles. The dispatcher starts the next one, also for keys that become ready
-# later. Under load the loop pauses briefly between transactions, so that one reconcile covers several writes.
+# A transaction runs a bounded number of reconciles. The dispatcher starts the next one when more keys are ready.
+# Under load the loop pauses briefly between transactions, so that one reconcile covers several writes.
 # The keys of a large apply wait in the bulk lane, and are admitted in batches whenever no other key is ready.
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ log = structlog.get_logger("rmctl.pass")
 MAX_RECONCILES_PER_TX = 256
 MAX_TX_SECONDS = 0.05
 CLAIM_BATCH_SIZE = 32
-"""Small, because an urgent key may be enqueued during a batch."""
+"""Kept small, because an urgent key may be enqueued during a batch."""
 BULK_EVERY = 512
-"""The bulk lane waits for at most this many other reconciles."""
+"""The maximum number of main-lane reconciles before the bulk lane gets a turn."""
 GATHER_SECONDS = 0.01
-"""The pause after a transaction's reconciles, during which work gathers for the next one."""
+"""The pause between transactions, which lets work accumulate for the next one."""
 BACKLOG_SECONDS = 0.001
 """The pause if keys are still ready: just long enough for other writes to get the writer's lock."""
 POLL_SECONDS = 5.0
@@ -58,7 +58,7 @@ WRITE_ERROR_BACKOFF_SECONDS = 1.0
 
 
 class Passes:
-    """Reconciles the keys of built-in kinds, one at a time, as a `CommitHook` of the writer."""
+    """Reconciles the keys of built-in kinds one at a time, running as a `CommitHook` in the writer."""
 
     def __init__(
         self,
@@ -71,30 +71,30 @@ class Passes:
         gather_seconds: float = 0.0,
         started_at: float,
     ) -> None:
-        """A transaction runs at most `together` reconciles. The loop then pauses for `gather_seconds`."""
+        """Each transaction runs a limited number of reconciles, after which the loop pauses for `gather_seconds`."""
         self._store = store
         self._domain = domain
         self._environment = environment
         self._controllers = controllers
-        self._together = together
+        self._max_per_tx = together
         self._gather_seconds = gather_seconds
         self.epoch = ClockEpoch(environment, started_at)
         self._writer = RetryingWriter(store, environment)
         self._outcomes = Outcomes(environment, self._writer)
         self._trigger = domain.trigger
         self._next_due = -math.inf
-        """When the next key is ready, in unix seconds; in the past if that is unknown."""
+        """The Unix time at which the next key becomes ready. In the past if it is unknown."""
         self._paused_until = -math.inf
-        """By the monotonic clock."""
+        """A monotonic time."""
         self._poll_at = -math.inf
-        """When the queue is polled even if no key is known to be ready, by the monotonic clock."""
+        """The monotonic time of the next poll, which happens even if no key is known to be ready."""
         self._signal = environment.signal()
         self._stopping = False
         self._task: Task | None = None
         self.ran = 0
         self._in_bulk = False
         self._bulk_turn = BULK_EVERY
-        """The value of `ran` from which the bulk lane goes first."""
+        """The reconcile count at which the bulk lane next takes priority."""
 
     def start(self) -> None:
         self._store.add_commit_hook(self)
@@ -108,12 +108,12 @@ class Passes:
         if self._task is not None:
             self._task.join(timeout)
 
-    def applies(self, notes: Sequence[object]) -> bool:
-        """Whether a key is ready or the trigger is due."""
+    def applies(self, notifications: Sequence[object]) -> bool:
+        """Return True if a key is ready or the trigger is due."""
         sooner = False
-        for note in notes_of(notes, KeyDue):
-            if note.at < self._next_due and queue.lane_of(note.ref) == queue.MAIN:
-                self._next_due, sooner = note.at, True
+        for notification in notes_of(notifications, KeyDue):
+            if notification.at < self._next_due and queue.lane_of(notification.ref) == queue.MAIN:
+                self._next_due, sooner = notification.at, True
         sooner = self._trigger.start_timer() or sooner
         due = not self._stopping and self._seconds_left() <= 0
         if sooner and not due:
@@ -121,13 +121,13 @@ class Passes:
         return due
 
     def run(self, tx: Tx) -> float | None:
-        """Reconcile ready keys, including those enqueued meanwhile. Returns when the next key is ready."""
+        """Reconcile ready keys, including any that they enqueue. Returns the time at which the next key is ready."""
         started_at = self._environment.monotonic()
         try:
             self._trigger.run(tx, busy=self._in_bulk)
-            left, deadline = self._together, started_at + MAX_TX_SECONDS
-            while left > 0 and (count := self._run_next_batch(tx, min(left, CLAIM_BATCH_SIZE), deadline)):
-                left = 0 if self._environment.monotonic() > deadline else left - count
+            remaining, deadline = self._max_per_tx, started_at + MAX_TX_SECONDS
+            while remaining > 0 and (count := self._run_next_batch(tx, min(remaining, CLAIM_BATCH_SIZE), deadline)):
+                remaining = 0 if self._environment.monotonic() > deadline else remaining - count
                 self._trigger.advance(tx)
             bulk = queue.next_due(tx, queue.BULK)
             self._in_bulk = bulk is not None and bulk <= tx.now
@@ -138,11 +138,11 @@ class Passes:
             raise
         except BaseException as error:
             self._paused_until = started_at + WRITE_ERROR_BACKOFF_SECONDS
-            log.warning("no pass can run", error=f"{type(error).__name__}: {error}")
+            log.warning("cannot run reconciles", error=f"{type(error).__name__}: {error}")
             raise
 
     def _run_next_batch(self, tx: Tx, limit: int, deadline: float) -> int:
-        """The bulk lane normally comes last, so that work that is under way finishes first."""
+        """Run a batch from the next lane. The bulk lane normally goes last, so that work in progress finishes first."""
         for lane in (queue.MAIN, queue.BULK) if self.ran < self._bulk_turn else (queue.BULK, queue.MAIN):
             if lane == queue.BULK:
                 self._bulk_turn = self.ran + BULK_EVERY
@@ -151,7 +151,7 @@ class Passes:
         return 0
 
     def _run_batch(self, tx: Tx, lane: int, limit: int, deadline: float = math.inf) -> int:
-        """Reconcile ready keys of a lane until the monotonic `deadline`. Returns how many."""
+        """Reconcile a lane's ready keys until the monotonic `deadline`, and return how many were reconciled."""
         before, tx.now = self.ran, self._environment.now()
         for claim in queue.claim(tx, lane, limit, self._outcomes.backoff):
             self.ran += 1
@@ -173,22 +173,22 @@ class Passes:
     def _dispatch(self) -> None:
         while not self._stopping:
             self._signal.clear()
-            left = self._seconds_left()
-            if left > 0:
-                self._signal.wait(left)
+            remaining = self._seconds_left()
+            if remaining > 0:
+                self._signal.wait(remaining)
                 continue
             with suppress(Failed):
                 self._writer.write(_write_nothing)
 
     def _seconds_left(self) -> float:
-        """The time until the loop needs a transaction; zero or less if it needs one now."""
+        """Return the seconds until the loop needs a transaction. Zero or less means immediately."""
         now = self._environment.monotonic()
         due = self._next_due - self._environment.now()
         timer = min(self._trigger.due_at, self._poll_at)
         return max(min(due, timer - now), self._paused_until - now)
 
     def _reconcile(self, tx: Tx, claim: Claim, fields: LogFields) -> str:
-        """Returns the outcome. If every attempt lacks capacity, a last decision only reports that."""
+        """Reconcile one key and return the outcome. If every attempt lacks capacity, a final decision reports that."""
         controller = self._controllers.get(claim.ref.kind)
         excluded: dict[str, str] = {}
         attempts = self._domain.max_attempts

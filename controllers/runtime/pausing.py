@@ -1,4 +1,4 @@
-"""Paused resources: their controllers are not called, except for deletions, and Ready reports the pause."""
+"""Handles paused resources, which are reconciled only for deletion and report the pause in their Ready condition."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ REASON = "Paused"
 
 
 def decide_paused(tx: Tx, resource: Resource[Any, Any]) -> Decision | None:
-    """The decision of a pass over a paused resource; None if it is not paused.
+    """Return the decision for a paused resource, or None if it is not paused.
 
-    The status keeps its last known state, apart from Ready.
+    The last known status is preserved, except for the Ready condition.
     """
     if resource.deleting:
         return None
-    found = pauses.find_pause(tx, resource)
-    if found is None:
+    pause = pauses.find_pause(tx, resource)
+    if pause is None:
         return None
-    by, why = found
-    others = tuple(one for one in resource.status.conditions if one.type != "Ready")
+    by, reason = pause
+    others = tuple(other for other in resource.status.conditions if other.type != "Ready")
     status = resource.status.model_copy(
-        update={"conditions": (condition("Ready", False, REASON, _describe_pause(resource, by, why)), *others)}
+        update={"conditions": (condition("Ready", False, REASON, _describe_pause(resource, by, reason)), *others)}
     )
     return Decision(status, wake=() if was_paused(resource) else pauses.paused_with(tx, resource))
 
 
 def describe_pause(tx: Tx, resource: Resource[Any, Any]) -> str:
-    """A sentence without its subject; empty if the resource is not paused."""
-    found = pauses.find_pause(tx, resource)
-    return "" if found is None else _describe_pause(resource, *found)
+    """Describe the pause as a sentence without a subject. Returns an empty string if the resource is not paused."""
+    pause = pauses.find_pause(tx, resource)
+    return "" if pause is None else _describe_pause(resource, *pause)
 
 
 def released(tx: Tx, resource: Resource[Any, Any]) -> tuple[Ref, ...]:
-    """The resources that were paused with this one. Its first pass after the pause wakes them."""
+    """Return the resources that were paused along with this one. Its first reconcile after resuming enqueues them."""
     return pauses.paused_with(tx, resource) if was_paused(resource) else ()
 
 
@@ -49,7 +49,7 @@ def was_paused(resource: Resource[Any, Any]) -> bool:
     return ready is not None and ready.reason == REASON
 
 
-def _describe_pause(resource: Resource[Any, Any], by: Ref, why: str) -> str:
-    reason = f": {why}" if why else ""
-    source = "" if by == resource.ref else f" with {by}"
-    return f"is paused{source}{reason}. `rmctl resume {by}` resumes reconciling"
+def _describe_pause(resource: Resource[Any, Any], by: Ref, reason: str) -> str:
+    suffix = f": {reason}" if reason else ""
+    source = "" if by == resource.ref else f" along with {by}"
+    return f"is paused{source}{suffix}. Run `rmctl resume {by}` to resume it"

@@ -11,9 +11,9 @@ STOP_TIMEOUT_SECONDS = 5.0
 
 
 class PeriodicTask:
-    """Calls `work`, waits for `interval_seconds` or for the seconds that it returned, and repeats.
+    """Calls `work` repeatedly, waiting `interval_seconds` between calls unless it returns a different delay.
 
-    If the store refuses a write, the next call continues the work. Any other exception is a bug and reaches the
+    If a store write fails, the next call resumes the work. Any other exception is a bug and propagates to the
     environment: production logs it and restarts the task, and the simulation reports a violation.
     """
 
@@ -29,7 +29,7 @@ class PeriodicTask:
         self._task: Task | None = None
 
     def start(self, *, immediately: bool = False) -> None:
-        """By default the first call follows after one interval."""
+        """Start the task. By default, the first call happens after one interval."""
         self._task = self._environment.spawn(self._name, lambda: self._run(immediately=immediately))
 
     def trigger(self) -> None:
@@ -37,7 +37,7 @@ class PeriodicTask:
         self._wakeup.set()
 
     def stop(self) -> None:
-        """Wait for the current call to return, and make no further one."""
+        """Stop the task, waiting for the current call to return."""
         self._stopped = True
         self._wakeup.set()
         if self._task is not None:

@@ -19,12 +19,12 @@ R = TypeVar("R", bound=Resource[Any, Any])
 
 
 class Reader:
-    """Sees one transaction, and is valid only as long as that is open."""
+    """Reads from one transaction, and is valid only while that transaction is open."""
 
     def __init__(self, tx: Tx, server_started_at: float) -> None:
         self.now = tx.now
         self.server_started_at = server_started_at
-        """When the server started, or its wall clock was last set. Heartbeat timeouts count from then."""
+        """The time of the server's start or its last wall clock jump. Heartbeat timeouts count from this time."""
         self._tx = tx
 
     def find(self, ref: Ref) -> Resource[Any, Any] | None:
@@ -37,15 +37,15 @@ class Reader:
         return _only(kind, resources.labelled(self._tx, BY_CLASS[kind].name, key, value, project))
 
     def owned(self, kind: type[R], uid: str) -> Sequence[R]:
-        """Resources whose owner has this uid, by name."""
+        """Return the resources owned by this uid, sorted by name."""
         return _only(kind, resources.children(self._tx, uid))
 
     def list_all(self, kind: type[R]) -> Sequence[R]:
-        """In all projects, by project and name."""
+        """Return the kind's resources in all projects, sorted by project and name."""
         return _only(kind, resources.list_all(self._tx, BY_CLASS[kind].name))
 
     def origin(self, resource: Resource[Any, Any]) -> Origin:
-        """How the current generation of the resource was written."""
+        """Return how the resource's current generation was written."""
         return generations.origin(self._tx, resource)
 
     def effects(self, uid: str) -> Sequence[EffectRecord]:

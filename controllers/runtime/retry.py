@@ -1,4 +1,4 @@
-"""Delays between retries of a failing key, and writes that are retried until they are stored."""
+"""Retry backoff for failing keys, and a writer that retries until the write succeeds."""
 
 from __future__ import annotations
 
@@ -25,41 +25,41 @@ class Draws(Protocol):
 
 
 def backoff(errors: int, random: Draws) -> float:
-    """Seconds after the nth error in a row (1 s × 2ⁿ⁻¹, cap 60 s, then a factor in [0.8, 1.2])."""
+    """Return the delay after the nth consecutive error: 1 s × 2ⁿ⁻¹, capped at 60 s, with ±20% jitter."""
     return exponential_delay(max(errors, 1), FIRST_SECONDS, CAP_SECONDS) * random.uniform(0.8, 1.2)
 
 
 def exponential_delay(failures: int, first_seconds: float, cap_seconds: float) -> float:
-    """Seconds after the nth failure in a row: `first_seconds` × 2ⁿ⁻¹, up to `cap_seconds`."""
+    """Return the delay after the nth consecutive failure: `first_seconds` × 2ⁿ⁻¹, capped at `cap_seconds`."""
     return min(first_seconds * 2.0 ** min(failures - 1, MAX_EXPONENT), cap_seconds)
 
 
 class RetryingWriter:
-    """Repeats writes that the store refuses, such as on a full disk, so that a background task survives them."""
+    """Retries failed writes, for example on a full disk, so that background tasks survive them."""
 
     def __init__(self, store: Store, environment: Environment) -> None:
         self._store = store
-        self._over = environment.signal()
+        self._stopped = environment.signal()
 
     @property
     def over(self) -> bool:
-        return self._over.is_set()
+        return self._stopped.is_set()
 
     def write(self, fn: Callable[[Tx], T]) -> T:
-        """As `Store.write`. Raises Failed only after `stop`."""
+        """Like `Store.write`, but with retries. Raises Failed only after `stop` has been called."""
         while True:
             try:
                 return self._store.write(fn)
-            except Failed as failed:
+            except Failed as error:
                 if self.over:
                     raise
-                self.rest(failed)
+                self.rest(error)
 
-    def rest(self, failed: Failed) -> None:
-        """Wait before the next try; after `stop` return at once."""
-        log.warning("the store refuses writes", error=str(failed))
-        self._over.wait(RETRY_SECONDS)
+    def rest(self, error: Failed) -> None:
+        """Wait before the next attempt. Returns immediately after `stop` has been called."""
+        log.warning("store write failed; retrying", error=str(error))
+        self._stopped.wait(RETRY_SECONDS)
 
     def stop(self) -> None:
-        """Try each write at most once more."""
-        self._over.set()
+        """Stop retrying. Each pending write gets at most one more attempt."""
+        self._stopped.set()

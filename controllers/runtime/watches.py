@@ -1,11 +1,11 @@
-"""What a controller declares about writes, and the table through which the store applies those declarations.
+"""Watches and hooks that controllers declare, and the table that the store uses to run them.
 
 Both class attributes are optional:
 
     watches = (Owns(Job, when=summary_changed), Watches(Node))
     hooks = Hooks(removal=release_allocations)
 
-They run in the transaction of the write, so a crash cannot separate a write from its consequences.
+They run in the same transaction as the write, so a crash cannot separate a write from its consequences.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ class Watches(Generic[R]):
 
 @dataclass(frozen=True)
 class Owns(Generic[R]):
-    """Limits how status writes of children of `kind` enqueue their owner. Without it, each does so immediately."""
+    """Limits when children of `kind` enqueue their owner. By default, every status write enqueues it."""
 
     kind: type[R]
     when: Callable[[Any, R, R], bool]
-    """Gets the owner, and the child before and after. It is skipped while the child is being deleted."""
+    """Called with the owner and the child's old and new state. Not consulted while the child is being deleted."""
     debounce_seconds: Callable[[Any], float] = lambda _owner: 0.0
 
 
 @dataclass(frozen=True)
 class Hooks(Generic[R]):
-    """Keeps the ledger and other tables in step with writes to the controller's own kind. They run before watches."""
+    """Keeps the ledger and other tables in sync with writes to the controller's own kind. Hooks run before watches."""
 
     spec: Callable[[Tx, R], None] | None = None
-    """Runs after a creation, and after each change of the spec."""
+    """Runs after creation and after every spec change."""
     status: Callable[[Tx, R, R], None] | None = None
-    """Gets the resource before and after."""
+    """Runs after every status change, with the resource before and after."""
     finalizers: Callable[[Tx, R], tuple[str, ...]] | None = None
-    """The finalizers to add when the deletion is requested."""
+    """Returns the finalizers to add when deletion is requested."""
     removal: Callable[[Tx, R], None] | None = None
 
 
@@ -63,12 +63,12 @@ NO_HOOKS: Hooks[Any] = Hooks()
 
 
 def referring(kind: str) -> Callable[[Tx, AnyResource], Iterable[Ref]]:
-    """A mapping for `Watches`: the resources of `kind` whose specs refer to the written one. See `Kind.references`."""
+    """Return a `Watches` mapper for the resources of `kind` that reference the written one. See `Kind.references`."""
     return lambda tx, target: (ref for ref in referrers.find(tx, target.ref) if ref.kind == kind)
 
 
 class ControllerWatches:
-    """The `WatchTable` that the declarations of some controllers add up to."""
+    """The `WatchTable` built from a set of controllers' declarations."""
 
     def __init__(self, controllers: Iterable[Any]) -> None:
         self._hooks: dict[str, Hooks[Any]] = {}

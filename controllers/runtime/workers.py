@@ -20,7 +20,7 @@ from rmctl.store.store import Store
 log = structlog.get_logger("rmctl.workers")
 C = TypeVar("C")
 POLL_SECONDS = 5.0
-"""The dispatcher polls the store this often, even if no transaction reported that something is due."""
+"""The dispatcher's polling interval, which applies even if no transaction reported ready work."""
 
 
 @dataclass(frozen=True)
@@ -31,15 +31,14 @@ class ClaimSource(Generic[C]):
     """Claims at most the given number of ready items."""
     next_due: Callable[[Tx], float | None]
     soonest: Callable[[Sequence[object]], float | None]
-    """The earliest ready time among a transaction's notifications."""
+    """Returns the earliest ready time in a transaction's notifications."""
 
 
 class WorkerPool(Generic[C]):
-    """Runs `work` in several workers as long as there are claims; `work` calls `pop` until it returns nothing.
+    """Runs `work` on several workers while there are claims. `work` calls `pop` until it returns nothing.
 
-    The writer calls `applies`, `run` and `committed` (a `CommitHook`): items are claimed in the transaction that
-    made them ready, which saves a commit. A dispatcher polls for those that become ready later. A worker that leaves
-    claims behind wakes the next one.
+    The pool is a `CommitHook`, so items are claimed in the transaction that made them ready, which saves a commit. A
+    dispatcher polls for items that become ready later. A worker that leaves claims in the queue wakes the next worker.
     """
 
     def __init__(
@@ -68,25 +67,25 @@ class WorkerPool(Generic[C]):
         self._busy: set[int] = set()
         self._wake_signals = [environment.signal() for _ in range(workers)]
         self._worker_waking = False
-        """A worker was woken and has not begun: no other one is woken until it has."""
+        """True while a woken worker has not started yet. No other worker is woken until it does."""
         self._more_due = False
-        """The store may hold due keys that are not claimed yet."""
+        """True if the store may hold ready items that have not been claimed."""
         self._next_due_at = -math.inf
-        """When the next key is due, as far as the dispatcher knows; in unix seconds."""
+        """The Unix time at which the next item becomes ready, as last seen by the dispatcher."""
         self._polling = False
-        """The dispatcher's own transaction is under way: it also reads when the next key is due."""
+        """True during the dispatcher's own transaction, which also reads the next ready time."""
         self._dispatcher_signal = environment.signal()
         self._tasks: list[Any] = []
         self.stopping = False
 
     @property
     def free_slots(self) -> int:
-        """How many more claims may be taken."""
+        """The number of additional claims that the pool can take."""
         return self._max_claims + self._extra_claims() - len(self._ready) - len(self._busy)
 
     @property
     def ready(self) -> Sequence[C]:
-        """Claims that no worker has started on."""
+        """The claims that no worker has started yet."""
         return tuple(self._ready.copy())
 
     def start(self) -> None:
@@ -98,7 +97,7 @@ class WorkerPool(Generic[C]):
         self._tasks.append(self._environment.spawn(f"{self._name}-dispatcher", self._dispatch))
 
     def stop(self, timeout: float) -> tuple[C, ...]:
-        """Take no more claims, wait up to `timeout` seconds for each worker, and return the claims left over."""
+        """Stop claiming, wait up to `timeout` seconds for each worker, and return the unprocessed claims."""
         self.stopping = True
         self.writer.stop()
         self._dispatcher_signal.set()
@@ -128,7 +127,7 @@ class WorkerPool(Generic[C]):
                 self._dispatcher_signal.set()
 
     def pop(self, limit: int) -> list[C]:
-        """The next claims for the calling worker; none if there are none, or once the pool stops."""
+        """Return the next claims for the calling worker. Empty if there are none or the pool is stopping."""
         claims: list[C] = []
         with suppress(IndexError):
             while len(claims) < limit and not self.stopping:
@@ -138,7 +137,7 @@ class WorkerPool(Generic[C]):
         return claims
 
     def wake(self) -> None:
-        """Wake one idle worker if there are claims, unless one is waking already."""
+        """Wake one idle worker if there are claims, unless a worker is already waking."""
         if self._ready and not self._worker_waking:
             try:
                 number = self._idle.popleft()
@@ -158,17 +157,17 @@ class WorkerPool(Generic[C]):
     def _wait_until_due(self) -> None:
         until = self._environment.monotonic() + POLL_SECONDS
         while not self.stopping:
-            left = until - self._environment.monotonic()
+            remaining = until - self._environment.monotonic()
             if self.free_slots > 0:
-                left = 0.0 if self._more_due else min(left, self._next_due_at - self._environment.now())
-            if left <= 0:
+                remaining = 0.0 if self._more_due else min(remaining, self._next_due_at - self._environment.now())
+            if remaining <= 0:
                 return
-            self._dispatcher_signal.wait(left)
+            self._dispatcher_signal.wait(remaining)
             self._dispatcher_signal.clear()
 
-    def applies(self, notes: Sequence[object]) -> bool:
-        """Whether the transaction with these notes should claim keys for this pool."""
-        at = self._source.soonest(notes)
+    def applies(self, notifications: Sequence[object]) -> bool:
+        """Return True if the transaction with these notifications should claim items for this pool."""
+        at = self._source.soonest(notifications)
         if at is not None:
             if at <= self._environment.now():
                 self._more_due = True
@@ -178,7 +177,7 @@ class WorkerPool(Generic[C]):
         return self._more_due and self.free_slots > 0 and not self.stopping
 
     def run(self, tx: Tx) -> tuple[Sequence[C], bool, float | None]:
-        """Claim due keys: the claims, whether more may be due, and when the next one is.
+        """Claim ready items. Returns the claims, whether more may be ready, and the next ready time.
 
         Workers may have taken the last free slot since `applies` was called.
         """
@@ -190,13 +189,13 @@ class WorkerPool(Generic[C]):
             raise
         except Exception as error:
             if isinstance(failed := translate_error(error), Failed):
-                log.warning("claiming failed", crew=self._name, error=str(failed))
+                log.warning("failed to claim work", crew=self._name, error=str(failed))
             else:
-                log.exception("claiming failed", crew=self._name)
+                log.exception("failed to claim work", crew=self._name)
             raise
 
     def committed(self, result: tuple[Sequence[C], bool, float | None]) -> None:
-        """The claims are durable: hand them to the workers."""
+        """Hand the claims to the workers, now that they are committed."""
         claims, self._more_due, next_due = result
         if self._polling:
             self._next_due_at = math.inf if next_due is None else next_due

@@ -1,20 +1,20 @@
-"""Machines from clouds: launched at most once for each effect, found again by their tags, and terminated.
+"""Cloud instances, which are launched at most once per effect, rediscovered by their tags, and terminated.
 
-A pass over a node uses them through effects alone, which `controllers/machine_requests.py` makes:
+The node controller manages instances only through the effects in `controllers/machine_requests.py`:
 
-1. The pass orders `launch_effect("aws", 1, request)`: key `run/1`, owner the node. The same commit records the hash of
-   the join token. The driver launches the machine, and sends the same bytes again until it has an answer.
-2. `applied`: `external_ref` is the node's `providerId`, such as `eu-central-1/i-0abc`. The machine boots.
-3. `rejected`: no machine stands, and none will appear. `code` is one of `REFUSALS`, which says what to do: mostly
-   `run/2`, for another place. As long as an effect is open, another one could make a second machine.
-4. A node that goes while `run/N` is open waits for the answer. A launch that is cancelled, or whose node is being
-   deleted, is `rejected` only once its machine can no longer appear.
-5. The pass orders `terminate_effect("aws", 1, node, provider_id)`: key `terminate/1`. `applied`: the machine ends, or
-   has ended before. `rejected` with PROTECTED or INVALID: it stands.
+1. A reconcile records `launch_effect("aws", 1, request)` with key `run/1`, owned by the node. The same commit stores
+   the join token's hash. The driver sends the launch request, and resends the same bytes until it gets a response.
+2. `applied`: the instance is booting. `external_ref` is the node's `providerId`, such as `eu-central-1/i-0abc`.
+3. `rejected`: no instance exists, and none will appear. `code` is a rejection code that determines the next step,
+   usually a launch in another location. While an effect is open, a second one could create a duplicate instance.
+4. Deleting a node waits for an open `run/N` to finish. A launch that is cancelled, or whose node is being deleted,
+   becomes `rejected` only when its instance can no longer appear.
+5. A reconcile records `terminate_effect("aws", 1, node, provider_id)` with key `terminate/1`. `applied` means that the
+   instance is terminating or already terminated. `rejected` with PROTECTED or INVALID means that it still exists.
 
-For the audit, `MachineDriver.list_all(region)` returns the machines of this fleet. Read the records after the list, and
-leave out machines that are younger than `SETTLE_SECONDS`. If it raises CallFailed, nothing is known about the region.
-A machine that ended by itself has a `reason`: capacity may be refused after a launch that was answered well.
+For the audit, `MachineDriver.list_all(region)` returns this fleet's instances. Read the stored records after listing,
+and ignore instances younger than `SETTLE_SECONDS`. If the call raises CallFailed, the region's state is unknown. An
+instance that terminated on its own has a `reason`, since a capacity error can follow a successful launch call.
 
-`driver.py` has the rules, and `cloud.py` the interface of a provider: another cloud is one more file like `aws.py`.
+`driver.py` contains the shared logic, and `cloud.py` the provider interface. To add a cloud, add a file like `aws.py`.
 """

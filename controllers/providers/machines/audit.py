@@ -1,7 +1,7 @@
-"""The audit of machines: compares those that providers list with the nodes that the store has for them, both ways.
+"""The instance audit, which compares the instances that providers list with the nodes in the store.
 
-Machines of this fleet without a node get one, whose passes then decide on them as on any other. Those of other fleets
-are named and left alone.
+An instance of this fleet that has no node is adopted, and then reconciled like any other node. Instances of other
+fleets are reported but left alone.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ EVERY_SECONDS = 300.0
 
 @dataclass(frozen=True)
 class Region:
-    """The machines that a provider lists in one region; None if it could not be asked, for the reason in `problem`."""
+    """A provider's instances in one region. `machines` is None if listing failed, and `problem` has the reason."""
 
     driver: MachineDriver
     name: str
@@ -54,13 +54,13 @@ class Region:
 
 @dataclass(frozen=True)
 class Difference:
-    """`kind` is one of:
+    """A discrepancy between a provider and the store. `kind` is one of:
 
-    - orphan: a machine of this fleet has no node
-    - ended: a node waits for a machine that does not exist any more
-    - foreign: a machine belongs to another fleet
+    - orphan: an instance of this fleet has no node
+    - ended: a node is waiting for an instance that no longer exists
+    - foreign: an instance belongs to another fleet
     - unterminated: an instance still exists although its termination was requested
-    - unlisted: the provider could not be asked
+    - unlisted: the provider's instances could not be listed
     """
 
     kind: Literal["orphan", "ended", "foreign", "unterminated", "unlisted"]
@@ -74,7 +74,7 @@ class Difference:
 
 
 class MachineAudit:
-    """Compares by itself every few minutes, and whenever it is asked to. In between it polls booting instances.
+    """Audits instances every few minutes and on demand, and polls booting instances in between.
 
     The server starts and stops it.
     """
@@ -91,8 +91,8 @@ class MachineAudit:
         self._environment = environment
         self._drivers = drivers
         self._every_seconds = every_seconds
-        self._patience = RetryingWriter(store, environment)
-        self._booting = BootWatch(store, self._patience, drivers)
+        self._writer = RetryingWriter(store, environment)
+        self._booting = BootWatch(store, self._writer, drivers)
         self._settle_at = -math.inf
         self._task = PeriodicTask(environment, "machine-audit", self._poll, min(POLL_SECONDS, every_seconds))
 
@@ -101,13 +101,13 @@ class MachineAudit:
             self._task.start(immediately=True)
 
     def stop(self) -> None:
-        self._patience.stop()
+        self._writer.stop()
         self._task.stop()
 
     def prepare(self) -> None:
-        """Settle once before anything is placed if effects are held, as on a restored server.
+        """If effects are held, as on a restored server, run one audit before anything is placed.
 
-        Its store may be older than its machines, and would order them again.
+        The restored store may predate some instances, which the server would otherwise launch again.
         """
         with self._store.read() as tx:
             held = pauses.find_hold(tx) is not None
@@ -115,26 +115,28 @@ class MachineAudit:
             self.settle()
 
     def compare(self) -> tuple[Finding, ...]:
-        """The differences, without a change. They are settled by the task, which does not wait for its time."""
+        """Return the differences without changing anything. If any need fixing, trigger the audit task early."""
         listed = self._list()
         with self._store.read() as tx:
-            found = [one for region in listed for one in differences(tx, region)]
+            all_differences = [difference for region in listed for difference in differences(tx, region)]
             lack_zones = any(
                 node.spec.provider != "agent" and lacks_zone(node) for node in resources.list_all(tx, "node")
             )
-        if any(one.kind in ("orphan", "ended") for one in found) or lack_zones:
+        if any(difference.kind in ("orphan", "ended") for difference in all_differences) or lack_zones:
             self._settle_at = -math.inf
             self._task.trigger()
-        return tuple(one.finding for one in found)
+        return tuple(difference.finding for difference in all_differences)
 
     def settle(self) -> tuple[Finding, ...]:
-        """Compare, adopt the machines without a node, and give up the nodes without a machine."""
-        found: list[Finding] = []
+        """Run an audit: adopt instances that have no node, and mark nodes whose instance is gone."""
+        findings: list[Finding] = []
         for region in self._list():
-            found += self._patience.write(partial(_settle, region=region))
-        for one in found:
-            log.warning("machines differ from the store", kind=one.kind, node=one.node, message=one.message)
-        return tuple(found)
+            findings += self._writer.write(partial(_settle, region=region))
+        for finding in findings:
+            log.warning(
+                "instance audit found a discrepancy", kind=finding.kind, node=finding.node, message=finding.message
+            )
+        return tuple(findings)
 
     def _poll(self) -> None:
         if (now := self._environment.monotonic()) >= self._settle_at:
@@ -143,14 +145,14 @@ class MachineAudit:
         self._booting.poll()
 
     def _list(self) -> list[Region]:
-        """Before the records are read: a machine is on record before it is launched."""
+        """List all regions. Call this before reading the store, since a launch is recorded before it is sent."""
         with self._store.read() as tx:
-            wanted = [(driver, name) for driver in self._drivers for name in _regions(tx, driver)]
-        return [_listed(driver, name) for driver, name in wanted]
+            regions = [(driver, name) for driver in self._drivers for name in _regions(tx, driver)]
+        return [_listed(driver, name) for driver, name in regions]
 
 
 def _regions(tx: Tx, driver: MachineDriver) -> list[str]:
-    """Where the machines of the provider may be."""
+    """Return the regions where the provider may have instances."""
     tiers = (tier for pool in resources.list_all(tx, "pool") for tier in pool.spec.tiers)
     named = {tier.region for tier in tiers if tier.kind == driver.provider}
     for node in resources.list_all(tx, "node"):
@@ -162,39 +164,43 @@ def _regions(tx: Tx, driver: MachineDriver) -> list[str]:
 def _listed(driver: MachineDriver, name: str) -> Region:
     try:
         return Region(driver, name, driver.list_fleets(name))
-    except CallFailed as failed:
-        return Region(driver, name, None, str(failed))
+    except CallFailed as error:
+        return Region(driver, name, None, str(error))
 
 
 def differences(tx: Tx, region: Region) -> Iterator[Difference]:
-    """What the provider and the store disagree about, in one region."""
+    """Yield the discrepancies between the provider and the store in one region."""
     yield from _unterminated(tx, region)
     if region.machines is None:
-        yield Difference("unlisted", "", f"{region.driver.provider} {region.name}: not compared: {region.problem}")
+        yield Difference(
+            "unlisted", "", f"{region.driver.provider} {region.name}: cannot list instances: {region.problem}"
+        )
         return
-    standing = [one for one in region.machines if one.stands]
+    existing = [machine for machine in region.machines if machine.stands]
     known = {_launched(tx, node) for node in resources.list_all(tx, "node") if node.spec.provider != "agent"}
-    for machine in standing:
+    for machine in existing:
         fleet = machine.tags.get(FLEET_TAG, "")
         if fleet != region.driver.fleet:
-            of = f"belongs to another fleet, {fleet}, and is left alone"
-            yield Difference("foreign", machine.node, f"{machine.provider_id} {of}", machine)
+            ownership = f"belongs to another fleet ({fleet}) and is ignored"
+            yield Difference("foreign", machine.node, f"{machine.provider_id} {ownership}", machine)
         elif machine.provider_id not in known and _is_orphan(tx, machine, region.driver.settle_seconds):
             yield Difference(
-                "orphan", machine.node, f"{machine.provider_id} was launched by this server and has no node", machine
+                "orphan", machine.node, f"{machine.provider_id} was launched by this server but has no node", machine
             )
     listed = {machine.provider_id: machine for machine in region.machines}
     states = {provider_id: machine.state for provider_id, machine in listed.items()}
     for node in resources.list_all(tx, "node"):
         if node.spec.provider == region.driver.provider:
-            gone = _ended_machine(tx, node, states, region.driver.settle_seconds)
-            if gone and gone.startswith(f"{region.name}/"):
-                yield Difference("ended", node.name, f"its machine {gone} does not exist any more", listed.get(gone))
+            ended_id = _ended_machine(tx, node, states, region.driver.settle_seconds)
+            if ended_id and ended_id.startswith(f"{region.name}/"):
+                yield Difference("ended", node.name, f"instance {ended_id} no longer exists", listed.get(ended_id))
 
 
 def _unterminated(tx: Tx, region: Region) -> Iterator[Difference]:
-    """Failed terminations. If the region cannot be listed, their instances may well be running."""
-    running = None if region.machines is None else {one.provider_id for one in region.machines if one.stands}
+    """Yield failed terminations. If the region cannot be listed, assume that their instances are still running."""
+    running = (
+        None if region.machines is None else {machine.provider_id for machine in region.machines if machine.stands}
+    )
     for node in resources.list_all(tx, "node"):
         provider_id = node.status.provider_id or ""
         is_here = node.spec.provider == region.driver.provider and provider_id.startswith(f"{region.name}/")
@@ -207,38 +213,38 @@ def _unterminated(tx: Tx, region: Region) -> Iterator[Difference]:
 
 
 def _is_orphan(tx: Tx, machine: Machine, settle_seconds: float) -> bool:
-    """Whether an instance without a node is an orphan, rather than still being launched or just terminated."""
+    """Return True if an instance without a node is an orphan, rather than still launching or recently terminated."""
     uid, _, key = machine.effect.partition(":")
-    order = effects.find(tx, uid, key)
+    launch = effects.find(tx, uid, key)
     if resources.by_uid(tx, uid) is not None:
-        return order is not None and order.state == "applied"
-    ended = last_termination(effects.list_of(tx, uid))
-    lately = ended is not None and (ended.completed_at or tx.now) + settle_seconds > tx.now
-    return not lately
+        return launch is not None and launch.state == "applied"
+    termination = last_termination(effects.list_of(tx, uid))
+    is_recent = termination is not None and (termination.completed_at or tx.now) + settle_seconds > tx.now
+    return not is_recent
 
 
 def _launched(tx: Tx, node: Resource[Any, Any]) -> str | None:
-    order = effects.find(tx, node.uid, LAUNCH_KEY)
-    return None if order is None or order.state != "applied" else order.external_ref
+    launch = effects.find(tx, node.uid, LAUNCH_KEY)
+    return None if launch is None or launch.state != "applied" else launch.external_ref
 
 
 def _ended_machine(tx: Tx, node: Resource[Any, Any], states: Mapping[str, str], settle_seconds: float) -> str | None:
-    """The id of the machine that the node should have, if it has ended. A new one may not be listed yet.
+    """Return the id of the node's instance if it has ended, allowing time for a new instance to be listed.
 
-    `states` are those of the listed machines.
+    `states` maps each listed instance to its state.
     """
-    order, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
-    if order is None or order.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
+    launch, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
+    if launch is None or launch.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
         return None
     if (facts is not None and facts.connected) or _is_end_recorded(node, facts):
         return None
-    young = (order.completed_at or tx.now) + settle_seconds > tx.now
-    state = states.get(order.external_ref or "", "unlisted")
-    return order.external_ref if state == "ended" or (state == "unlisted" and not young) else None
+    is_recent = (launch.completed_at or tx.now) + settle_seconds > tx.now
+    state = states.get(launch.external_ref or "", "unlisted")
+    return launch.external_ref if state == "ended" or (state == "unlisted" and not is_recent) else None
 
 
 def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
-    """A node ignores a record that predates its last heartbeat, and every server start resets that time."""
+    """Return True if the recorded end is still valid. It must be newer than the heartbeat, which a restart resets."""
     with suppress(KeyError, ValueError):
         recorded_at = instant(node.annotations[ENDED_ANNOTATION])
         return facts is None or recorded_at > facts.last_heartbeat
@@ -246,34 +252,38 @@ def _is_end_recorded(node: Resource[Any, Any], facts: NodeFacts | None) -> bool:
 
 
 def _settle(tx: Tx, region: Region) -> list[Finding]:
-    found = []
-    for one in list(differences(tx, region)):
-        if one.kind == "orphan" and one.machine is not None:
-            name = _adopt(tx, region, one.machine)
-            found.append(Finding(one.kind, name, f"{one.message}: adopted as node/{name}"))
-        elif one.kind == "ended":
-            record_end(tx, resources.get(tx, Ref("node", one.node)), one.message, one.machine)
-            found.append(one.finding)
-        elif one.kind == "unterminated":
-            queue.enqueue(tx, Ref("node", one.node))  # nothing else revisits one that an earlier release left rejected
-            found.append(one.finding)
+    findings = []
+    for difference in list(differences(tx, region)):
+        if difference.kind == "orphan" and difference.machine is not None:
+            name = _adopt(tx, region, difference.machine)
+            findings.append(Finding(difference.kind, name, f"{difference.message}: adopted as node/{name}"))
+        elif difference.kind == "ended":
+            record_end(tx, resources.get(tx, Ref("node", difference.node)), difference.message, difference.machine)
+            findings.append(difference.finding)
+        elif difference.kind == "unterminated":
+            queue.enqueue(
+                tx, Ref("node", difference.node)
+            )  # also retries terminations that older releases left rejected
+            findings.append(difference.finding)
         else:
-            found.append(one.finding)
+            findings.append(difference.finding)
     for machine in region.machines or ():
         if machine.stands and machine.tags.get(FLEET_TAG) == region.driver.fleet:
             record_zone(tx, machine)
-    return found
+    return findings
 
 
 def _adopt(tx: Tx, region: Region, machine: Machine) -> str:
-    """Create the node of a machine, under its own name and uid if they are free: its agent knows these.
+    """Create a node for the instance, reusing its original name and uid if possible, since its agent uses them.
 
-    If they are not, its agent is refused, and the machine ends once its startup grace has passed.
+    If they are taken, the agent is rejected, and the instance is terminated after its startup grace period.
     """
     uid = machine.effect.partition(":")[0]
-    free = bool(machine.node) and not resources.contains(tx, Ref("node", machine.node)) and not effects.list_of(tx, uid)
+    is_name_free = (
+        bool(machine.node) and not resources.contains(tx, Ref("node", machine.node)) and not effects.list_of(tx, uid)
+    )
     suffix = hashlib.sha256(machine.provider_id.encode()).hexdigest()[:8]
-    name = machine.node if free else f"{machine.node[:54] or region.driver.provider}-{suffix}"
+    name = machine.node if is_name_free else f"{machine.node[:54] or region.driver.provider}-{suffix}"
     pool, tier = machine.tags.get(POOL_TAG, ""), machine.tags.get(TIER_TAG, "")
     shape = _shape(tx, pool, tier, machine.instance_type)
     spec: dict[str, Any] = {
@@ -286,7 +296,7 @@ def _adopt(tx: Tx, region: Region, machine: Machine) -> str:
     }
     amounts = {} if shape is None else {"vcpu": round(shape.total_capacity * 1000), "cores": shape.total_cores}
     amounts |= {} if shape is None else {"memory": shape.memory_mib}
-    new = NewMachine(
+    new_machine = NewMachine(
         name,
         pool,
         tier,
@@ -297,16 +307,16 @@ def _adopt(tx: Tx, region: Region, machine: Machine) -> str:
     request = MachineRequest(
         node=name, pool=pool, tier=tier, region=region.name, instance_type=machine.instance_type, image=""
     )
-    order = launch_effect(region.driver.provider, 1, request)
-    machines.adopt(tx, new, order, machine.provider_id, uid if free and uid else None)
-    event = Event("MachineAdopted", f"{machine.provider_id} was launched by this server and had no node")
+    launch = launch_effect(region.driver.provider, 1, request)
+    machines.adopt(tx, new_machine, launch, machine.provider_id, uid if is_name_free and uid else None)
+    event = Event("MachineAdopted", f"{machine.provider_id} was launched by this server but had no node")
     events.add(tx, Ref("node", name), resources.get(tx, Ref("node", name)).uid, event)
     return name
 
 
 def _shape(tx: Tx, pool: str, tier: str, instance_type: str) -> InstanceShape | None:
-    """The shape of the machine, as its tier describes it."""
-    found = resources.find(tx, Ref("pool", pool)) if pool else None
-    described = found.spec.tier(tier) if isinstance(found, Pool) else None
+    """Return the instance type's shape as defined by its tier, or None if it is unknown."""
+    resource = resources.find(tx, Ref("pool", pool)) if pool else None
+    tier_spec = resource.spec.tier(tier) if isinstance(resource, Pool) else None
     supply = Supply({stored.tier: stored.catalog for stored in catalogs.list_current(tx, pool)})
-    return None if described is None else supply.shape(described, instance_type)
+    return None if tier_spec is None else supply.shape(tier_spec, instance_type)

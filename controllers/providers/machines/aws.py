@@ -1,4 +1,4 @@
-"""Machines on EC2, through boto3."""
+"""The EC2 provider, implemented with boto3."""
 
 from __future__ import annotations
 
@@ -59,11 +59,11 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "PendingVerification": "CREDENTIALS",
         "OptInRequired": "CREDENTIALS",
         "Blocked": "CREDENTIALS",
-        "InvalidClientTokenId": "CREDENTIALS",  # the id of a key, not the token of a launch
+        "InvalidClientTokenId": "CREDENTIALS",  # refers to the access key, not the idempotency token
         "AuthFailure": "CREDENTIALS",
         "AuthFailure.ServiceLinkedRoleCreationNotPermitted": "CREDENTIALS",
         "UnauthorizedOperation": "CREDENTIALS",
-        "AccessDeniedException": "CREDENTIALS",  # this and the next two are Systems Manager's
+        "AccessDeniedException": "CREDENTIALS",  # this and the next two come from Systems Manager
         "UnrecognizedClientException": "CREDENTIALS",
         "ExpiredTokenException": "CREDENTIALS",
         "SignatureDoesNotMatch": "CREDENTIALS",
@@ -85,7 +85,7 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "ServiceUnavailable": "UNKNOWN",
     }
 )
-"""By error code. Capacity errors come with status 500. Other codes are refusals below 500, and else unknown."""
+"""Keyed by error code. Capacity errors have status 500. Other codes are INVALID below 500, and UNKNOWN otherwise."""
 NOT_SENT: tuple[tuple[type[Exception], Meaning], ...] = (
     (exceptions.EndpointConnectionError, "LATER"),
     (exceptions.ConnectTimeoutError, "LATER"),
@@ -98,21 +98,21 @@ NOT_SENT: tuple[tuple[type[Exception], Meaning], ...] = (
     (exceptions.InvalidRegionError, "INVALID"),
     (exceptions.NoRegionError, "INVALID"),
 )
-"""Errors of boto3 before anything was sent. After the others the outcome is unknown."""
+"""boto3 errors that are raised before the request is sent. After any other error, the outcome is unknown."""
 SENTENCES: tuple[tuple[type[Exception], str], ...] = (
     (
         exceptions.EndpointConnectionError,
-        "{endpoint_url} cannot be reached: check the region, and the server's network",
+        "cannot reach {endpoint_url}: check the region and the server's network",
     ),
-    (exceptions.ConnectTimeoutError, "{endpoint_url} cannot be reached in time: check the network of the server"),
-    (exceptions.ReadTimeoutError, "{endpoint_url} has not answered in time"),
-    (exceptions.ConnectionClosedError, "{endpoint_url} has closed the connection without an answer"),
-    (exceptions.SSLError, "{endpoint_url} has no certificate that the server trusts"),
-    (exceptions.ProxyConnectionError, "the proxy {proxy_url} cannot be reached"),
-    (exceptions.NoCredentialsError, "the server has no credentials: see `profile` and `credentials` of [aws]"),
+    (exceptions.ConnectTimeoutError, "timed out connecting to {endpoint_url}: check the server's network"),
+    (exceptions.ReadTimeoutError, "timed out waiting for a response from {endpoint_url}"),
+    (exceptions.ConnectionClosedError, "{endpoint_url} closed the connection without responding"),
+    (exceptions.SSLError, "cannot verify the TLS certificate of {endpoint_url}"),
+    (exceptions.ProxyConnectionError, "cannot reach the proxy {proxy_url}"),
+    (exceptions.NoCredentialsError, "the server has no credentials: check `profile` and `credentials` in [aws]"),
     (exceptions.HTTPClientError, "the connection failed"),
 )
-"""Errors of boto3 whose own texts quote those of its libraries."""
+"""Replacement messages for boto3 errors whose own messages quote lower-level libraries."""
 REASONS: Mapping[str, Refusal | None] = MappingProxyType(
     {
         "Server.InsufficientInstanceCapacity": "NO_CAPACITY",
@@ -120,13 +120,13 @@ REASONS: Mapping[str, Refusal | None] = MappingProxyType(
         "Server.SpotInstanceShutdown": "RECLAIMED",
         "Server.InternalError": "TERMINATED",
         "Client.VolumeLimitExceeded": "QUOTA",
-        "Client.InternalError": "INVALID",  # mostly a key for volumes that may not be used
+        "Client.InternalError": "INVALID",  # usually missing access to the volume encryption key
         "Client.InvalidSnapshot.NotFound": "INVALID",
         "Client.UserInitiatedShutdown": None,
         "Client.InstanceInitiatedShutdown": None,
     }
 )
-"""Why a machine ended, by the code of its state."""
+"""Maps EC2's state reason code to the reason why the instance ended."""
 STATES: Mapping[str, Any] = MappingProxyType({"pending": "starting", "stopping": "stopped", "stopped": "stopped"})
 ENDED = frozenset({"shutting-down", "terminated"})
 PAGE = 1000
@@ -134,7 +134,7 @@ ROLE_ATTEMPTS = 2
 
 
 class Aws(Cloud):
-    """EC2, with the credentials of a profile or those that boto3 finds on the server."""
+    """The EC2 client. It uses a profile's credentials, or boto3's default credential chain."""
 
     provider = "aws"
 
@@ -149,14 +149,14 @@ class Aws(Cloud):
         read_seconds: float = READ_SECONDS,
         page: int = PAGE,
     ) -> None:
-        """`credentials` is a file as boto3 reads it; `endpoint` replaces the address of every region.
+        """`credentials` is an AWS credentials file. `endpoint` overrides the endpoint for all regions.
 
-        `metadata` is the address of the metadata service that has the credentials of this machine's role, which are
-        used instead of others. Without it no such service is asked. Raises ValueError for unusable settings.
+        `metadata` is the metadata service address. If it is set, only this host's instance role is used for
+        credentials; otherwise the metadata service is never contacted. Raises ValueError for invalid settings.
         """
         if metadata is not None and (profile is not None or credentials is not None):
-            raise ValueError("metadata stands for the role of this machine: remove it, or profile and credentials")
-        os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 would ask the machine's own address for credentials
+            raise ValueError("metadata uses the instance role, and cannot be combined with profile or credentials")
+        os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # stop boto3 from querying the default metadata address
         core = botocore.session.Session(profile=profile)
         if credentials is not None:
             core.set_config_variable("credentials_file", str(credentials))
@@ -186,12 +186,12 @@ class Aws(Cloud):
                 raise template_error(request, "has no image; set one there, or set machine.image")
             root_device = None if request.root_volume is None else self._root_device(request.region, image or "")
         parameters = run_parameters(request, tags, template, root_device)
-        with reservation_refusals(request, self._reservation), _failures():
-            answer = self._client(request.region).run_instances(ClientToken=token, **parameters)
-            return self._machine(request.region, answer["Instances"][0])
+        with reservation_refusals(request, self._reservation), _translate_errors():
+            response = self._client(request.region).run_instances(ClientToken=token, **parameters)
+            return self._machine(request.region, response["Instances"][0])
 
     def terminate(self, region: str, machine: str) -> None:
-        with _failures():
+        with _translate_errors():
             self._client(region).terminate_instances(InstanceIds=[machine])
 
     def find(self, region: str, machine: str) -> Machine | None:
@@ -201,7 +201,7 @@ class Aws(Cloud):
         return self._list(region, {f"tag:{key}": value for key, value in tags.items()})
 
     def console_output(self, region: str, machine: str) -> str:
-        with _failures():
+        with _translate_errors():
             client = self._client(region)
             try:
                 response = client.get_console_output(InstanceId=machine, Latest=True)
@@ -211,26 +211,26 @@ class Aws(Cloud):
                 response = client.get_console_output(InstanceId=machine)  # only Nitro instances have a live console
             return str(response.get("Output", ""))[-MAX_CONSOLE_CHARS:]
 
-    def _list(self, region: str, wanted: Mapping[str, str]) -> tuple[Machine, ...]:
-        filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
-        with _failures():
+    def _list(self, region: str, criteria: Mapping[str, str]) -> tuple[Machine, ...]:
+        filters = [{"Name": name, "Values": [value]} for name, value in criteria.items()]
+        with _translate_errors():
             pages = self._client(region).get_paginator("describe_instances")
-            found = pages.paginate(Filters=filters, PaginationConfig={"PageSize": self._page})
+            responses = pages.paginate(Filters=filters, PaginationConfig={"PageSize": self._page})
             return tuple(
-                self._machine(region, one)
-                for page in found
+                self._machine(region, instance)
+                for page in responses
                 for reservation in page["Reservations"]
-                for one in reservation["Instances"]
+                for instance in reservation["Instances"]
             )
 
     @contextmanager
     def calling(self, service: str, region: str) -> Iterator[Any]:
-        """A client of any AWS service, with the same credentials and endpoint. Its errors become CallFailed."""
-        with _failures():
+        """Yield a client for any AWS service, with the same credentials and endpoint. Errors become CallFailed."""
+        with _translate_errors():
             yield self._client(region, service)
 
     def _client(self, region: str, service: str = "ec2") -> Any:
-        """Clients are thread-safe, but not the session that makes them."""
+        """Return a cached client. Clients are thread-safe, but the session that creates them is not."""
         with self._lock:
             client = self._clients.get((region, service))
             if client is None:
@@ -241,7 +241,7 @@ class Aws(Cloud):
             return client
 
     def _template(self, request: MachineRequest) -> Template:
-        """A numbered version is immutable, so every retry reads the same data, and the cache never expires."""
+        """Return the launch template data. Versions are immutable, so retries agree and the cache never expires."""
         reference = request.launch_template
         if reference is None:
             return {}
@@ -256,10 +256,10 @@ class Aws(Cloud):
         return self._templates[key]
 
     def _root_device(self, region: str, image: str) -> str:
-        """The device name of the image's root volume.
+        """Return the device name of the image's root volume.
 
-        A parameter is resolved only for this purpose. The launch still names the parameter, whose value may change
-        between retries.
+        An SSM parameter is resolved only for this lookup. The launch request still refers to the parameter, because
+        its value may change between retries.
         """
         if image.startswith(SSM_PREFIX):
             image = self._parameter(region, image.removeprefix(SSM_PREFIX))
@@ -278,47 +278,47 @@ class Aws(Cloud):
             raise CallFailed("INVALID", f"request.image: the parameter {name} does not exist in {region}") from None
 
     def _reservation(self, region: str, name: str) -> Reservation | None:
-        """None for a resource group, whose reservations are not looked up."""
+        """Look up a capacity reservation. Returns None for a resource group, whose members are not looked up."""
         if name.startswith("arn:"):
             return None
-        with _failures():
+        with _translate_errors():
             response = self._client(region).describe_capacity_reservations(CapacityReservationIds=[name])
             reservation = response["CapacityReservations"][0]
             state, available = reservation["State"], reservation["AvailableInstanceCount"]
             zone = reservation["AvailabilityZone"]
             return Reservation(state, state == "active", zone, {reservation["InstanceType"]: available})
 
-    def _machine(self, region: str, found: Mapping[str, Any]) -> Machine:
-        tags = {tag["Key"]: tag["Value"] for tag in found.get("Tags", ())}
-        state = found["State"]["Name"]
-        reason = found.get("StateReason", {}) if state in ENDED else {}
+    def _machine(self, region: str, instance: Mapping[str, Any]) -> Machine:
+        tags = {tag["Key"]: tag["Value"] for tag in instance.get("Tags", ())}
+        state = instance["State"]["Name"]
+        reason = instance.get("StateReason", {}) if state in ENDED else {}
         return Machine(
-            provider_id=f"{region}/{found['InstanceId']}",
+            provider_id=f"{region}/{instance['InstanceId']}",
             node=tags.get(NODE_TAG, ""),
             effect=tags.get(EFFECT_TAG, ""),
             state="ended" if state in ENDED else STATES.get(state, "running"),
-            launched_at=found["LaunchTime"].timestamp(),
+            launched_at=instance["LaunchTime"].timestamp(),
             reason=REASONS.get(reason.get("Code", "")),
             message=reason.get("Message", ""),
             tags=tags,
-            instance_type=found["InstanceType"],
-            zone=found.get("Placement", {}).get("AvailabilityZone", ""),
+            instance_type=instance["InstanceType"],
+            zone=instance.get("Placement", {}).get("AvailabilityZone", ""),
         )
 
 
 @contextmanager
 def _lookups() -> Iterator[None]:
-    """The calls that precede a launch. Whatever becomes of them, no instance was launched."""
+    """Wrap the lookups that precede a launch. If they fail, it is certain that no instance was launched."""
     try:
-        with _failures():
+        with _translate_errors():
             yield
-    except CallFailed as failed:
-        raise CallFailed("LATER" if failed.meaning == "UNKNOWN" else failed.meaning, str(failed)) from None
+    except CallFailed as error:
+        raise CallFailed("LATER" if error.meaning == "UNKNOWN" else error.meaning, str(error)) from None
 
 
 @contextmanager
-def _failures() -> Iterator[None]:
-    """Turn the errors of boto3 into CallFailed."""
+def _translate_errors() -> Iterator[None]:
+    """Translate boto3 errors into CallFailed."""
     try:
         yield
     except CallFailed:
@@ -331,8 +331,10 @@ def _failures() -> Iterator[None]:
             raise unreadable("aws") from None
         raise CallFailed(MEANINGS.get(code, "INVALID" if status < 500 else "UNKNOWN"), f"{code}: {text}") from None
     except exceptions.BotoCoreError as error:
-        meaning: Meaning = next((meaning for kind, meaning in NOT_SENT if isinstance(error, kind)), "UNKNOWN")
-        raise CallFailed(meaning, _sentence(error)) from None
+        failure_kind: Meaning = next(
+            (failure_kind for kind, failure_kind in NOT_SENT if isinstance(error, kind)), "UNKNOWN"
+        )
+        raise CallFailed(failure_kind, _error_message(error)) from None
     except (ResponseParserError, LookupError):
         raise unreadable("aws") from None
     except ValueError as error:
@@ -341,6 +343,6 @@ def _failures() -> Iterator[None]:
         raise unexpected("aws", error) from None
 
 
-def _sentence(error: exceptions.BotoCoreError) -> str:
-    words = next((words for kind, words in SENTENCES if isinstance(error, kind)), None)
-    return " ".join(str(error).split()) if words is None else words.format_map(error.kwargs)
+def _error_message(error: exceptions.BotoCoreError) -> str:
+    template = next((template for kind, template in SENTENCES if isinstance(error, kind)), None)
+    return " ".join(str(error).split()) if template is None else template.format_map(error.kwargs)

@@ -1,4 +1,4 @@
-"""Instance types, prices, subnets and images from EC2, the Price List API and Systems Manager."""
+"""Fetches instance types, prices, subnets and images from EC2, the Price List API and Systems Manager."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ STOCK_PARAMETERS = {
     "debian-13": "/aws/service/debian/release/13/latest/{}",
     "ubuntu-24.04": "/aws/service/canonical/ubuntu/server/24.04/stable/current/{}/hvm/ebs-gp3/ami-id",
 }
-"""The public parameters in which distributions publish their newest image, by Debian's name for the architecture."""
+"""The public SSM parameters that hold each distribution's latest image. `{}` is the Debian architecture name."""
 DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "arm64": "arm64"}
 IMAGE_ID = re.compile(r"ami-[0-9a-f]+")
 PRICING_REGIONS = {"ap": "ap-south-1", "cn": "cn-northwest-1", "eu": "eu-central-1"}
-"""The Price List API has endpoints in a few regions only. By the first part of the tier's region."""
+"""The Price List API endpoint for each region prefix. The API is available in only a few regions."""
 DEFAULT_PRICING_REGION = "us-east-1"
 ON_DEMAND_LINUX = {
     "operatingSystem": "Linux",
@@ -41,7 +41,7 @@ SPOT_LINUX = ("Linux/UNIX", "Linux/UNIX (Amazon VPC)")
 CLOCK_SKEW_SECONDS = 300.0
 MAX_FILTER_VALUES = 100
 MAX_PRICED_FAMILIES = 8
-"""Beyond this many instance families, the region's whole price list takes fewer calls than a query per family."""
+"""Above this many instance families, fetching the whole regional price list takes fewer calls."""
 
 
 class AwsCatalog(CatalogSource):
@@ -52,7 +52,7 @@ class AwsCatalog(CatalogSource):
         self.region = cloud.region
 
     def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
-        """EC2 documents only a trailing `*`, so it gets the literal prefix of each pattern."""
+        """List matching types. EC2 documents only a trailing `*`, so filter by each pattern's literal prefix."""
         prefixes = sorted({literal_prefix(pattern) + "*" for pattern in query.patterns})
         with self._calling("ec2:DescribeInstanceTypes", query.region) as ec2:
             return [
@@ -74,7 +74,7 @@ class AwsCatalog(CatalogSource):
         return self._spot_prices(query.region, types, now) if query.spot else self._list_prices(query.region, types)
 
     def list_subnet_zones(self, query: CatalogQuery) -> Mapping[str, str]:
-        """With a filter, unlike with `SubnetIds`, a subnet that does not exist does not fail the call."""
+        """Return each subnet's zone. Uses a filter, because `SubnetIds` fails the call if any subnet is missing."""
         with self._calling("ec2:DescribeSubnets", query.region) as ec2:
             return {
                 subnet["SubnetId"]: subnet["AvailabilityZone"]
@@ -86,12 +86,12 @@ class AwsCatalog(CatalogSource):
         name = _parameter(query)
         with self._calling("ssm:GetParameter", query.region, name) as ssm:
             value: str = ssm.get_parameter(Name=name)["Parameter"]["Value"]
-            if not IMAGE_ID.fullmatch(value):  # never quote it: the parameter may hold anything
+            if not IMAGE_ID.fullmatch(value):  # do not quote the value, which could be a secret
                 raise CallFailed("INVALID", "the value is not an image ID")
             return value
 
     def _spot_prices(self, region: str, types: Sequence[str], now: float) -> Prices:
-        """The history since a moment ago begins with the price that was in effect then."""
+        """Return current spot prices. The history always starts with the price in effect at `StartTime`."""
         since = datetime.fromtimestamp(now - CLOCK_SKEW_SECONDS, UTC)
         prices: dict[str, dict[str, float]] = defaultdict(dict)
         with self._calling("ec2:DescribeSpotPriceHistory", region) as ec2:
@@ -124,7 +124,7 @@ class AwsCatalog(CatalogSource):
 
 
 def _items(client: Any, operation: str, key: str, page_size: int, **request: Any) -> Iterator[Any]:
-    """The items of all pages. `page_size` is the most that the operation allows."""
+    """Yield the items from all pages. `page_size` is the operation's maximum."""
     for page in client.get_paginator(operation).paginate(**request, PaginationConfig={"PageSize": page_size}):
         yield from page[key]
 
@@ -138,7 +138,7 @@ def _filters(name: str, values: Sequence[str]) -> Iterator[list[dict[str, Any]]]
 
 
 def _offering(item: Mapping[str, Any]) -> Offering:
-    """Only NVIDIA GPUs count, because agents detect no others. Old types list i386 beside x86_64."""
+    """Convert an instance type. Agents detect only NVIDIA GPUs. Older types list i386 as well as x86_64."""
     gpus = [
         GpuShape(model=gpu_model(gpu["Name"]).upper(), count=count)
         for gpu in item.get("GpuInfo", {}).get("Gpus", ())
@@ -156,7 +156,7 @@ def _offering(item: Mapping[str, Any]) -> Offering:
 
 
 def _hourly_prices(product: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
-    """In the list's currency, which is USD outside China."""
+    """Yield (instance type, hourly price) in the price list's currency, which is USD outside China."""
     name = product["product"]["attributes"].get("instanceType")
     for term in product["terms"].get("OnDemand", {}).values():
         for dimension in term["priceDimensions"].values():

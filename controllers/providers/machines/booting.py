@@ -1,7 +1,7 @@
-"""Polls the instances whose agents have not connected yet.
+"""Polls instances whose agents have not connected yet.
 
-A provider may accept a launch and end the instance seconds later, for lack of capacity or a bad volume key. If an
-instance keeps running and stays silent, only its console says why.
+A provider may accept a launch and terminate the instance seconds later, because of insufficient capacity or a bad
+volume key. If an instance keeps running but never connects, only its console output shows why.
 """
 
 from __future__ import annotations
@@ -50,18 +50,18 @@ class Booting:
     launch: EffectRecord
     provider_id: str
     console_reads_due: int
-    """One halfway through the provision timeout, since the instance may be terminated at its end, and one after it."""
+    """One read is due halfway through the provision timeout, before the instance can be terminated, and one after."""
 
 
 class BootWatch:
-    """Makes one list call per region with a booting instance, and none otherwise."""
+    """Watches booting instances, with one list call per region that has any."""
 
     def __init__(self, store: Store, writer: RetryingWriter, drivers: Sequence[MachineDriver]) -> None:
         self._store = store
         self._writer = writer
         self._drivers = {driver.provider: driver for driver in drivers}
         self._console_reads: dict[str, int] = {}
-        """By provider ID."""
+        """The number of console reads so far, keyed by provider ID."""
 
     def poll(self) -> None:
         with self._store.read() as tx:
@@ -92,26 +92,26 @@ class BootWatch:
         node = instance.node
         try:
             lines = _tail(self._drivers[node.spec.provider].console_output(instance.provider_id, instance.launch))
-        except CallFailed as failed:
-            lines = [f"(the console cannot be read: {failed})"]
+        except CallFailed as error:
+            lines = [f"(cannot read the console: {error})"]
         if lines:
-            message = f"the agent of {node.name} has not connected; the last line on its console is: {lines[-1]}"
+            message = f"the agent on {node.name} has not connected; last console line: {lines[-1]}"
             payload = {"node": node.name, "tier": node.spec.tier or "", "lines": lines}
             event = Event(CONSOLE_EVENT, message, "Warning", payload)
             self._writer.write(partial(_add_to_pool, pool=node.spec.pool, event=event))
 
 
 def record_end(tx: Tx, node: Resource[Any, Any], message: str, ended: Machine | None) -> None:
-    """Tell the node that its instance no longer exists. `ended` is the instance, if it is still listed."""
+    """Record on the node that its instance no longer exists. `ended` is the instance, if it is still listed."""
     reason = "" if ended is None else ended.message[:MAX_REASON_CHARS]
-    known = {END_CODE_ANNOTATION: ended and ended.reason, END_MESSAGE_ANNOTATION: reason}
-    annotations = {ENDED_ANNOTATION: rfc3339(tx.now), **{name: value for name, value in known.items() if value}}
+    details = {END_CODE_ANNOTATION: ended and ended.reason, END_MESSAGE_ANNOTATION: reason}
+    annotations = {ENDED_ANNOTATION: rfc3339(tx.now), **{name: value for name, value in details.items() if value}}
     resources.replace(tx, node, annotations={**node.annotations, **annotations})
     events.add(tx, node.ref, node.uid, Event("MachineEnded", f"{message}: {reason}" if reason else message, "Warning"))
 
 
 def record_zone(tx: Tx, machine: Machine) -> None:
-    """Tell a node which zone its instance is in, unless it knows."""
+    """Record the instance's zone on its node, unless the zone is already known."""
     node = resources.by_uid(tx, machine.effect.partition(":")[0])
     if isinstance(node, Node) and machine.zone and lacks_zone(node):
         resources.replace(tx, node, annotations={**node.annotations, ZONE_ANNOTATION: machine.zone})
@@ -147,7 +147,7 @@ def _console_reads_due(tx: Tx, node: Node, launch: EffectRecord) -> int:
 def _record_early_end(tx: Tx, uid: str, ended: Machine) -> None:
     node = resources.by_uid(tx, uid)
     if isinstance(node, Node) and _is_awaited(tx, node):
-        record_end(tx, node, f"its machine {ended.provider_id} does not exist any more", ended)
+        record_end(tx, node, f"instance {ended.provider_id} no longer exists", ended)
 
 
 def _tail(output: str) -> list[str]:

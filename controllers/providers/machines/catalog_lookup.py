@@ -1,4 +1,4 @@
-"""Asks a provider for the parts of a tier's catalog, and merges what it returned with what was known."""
+"""Fetches the parts of a tier's catalog from its provider, and merges them with the previous catalog."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Lookup:
-    """The provider's responses to one query. A part is None if it was not asked for, or if it is in `problems`."""
+    """The provider's responses to one query. A part is None if it was not requested or is listed in `problems`."""
 
     query: CatalogQuery
     types: Sequence[Offering] | None
@@ -30,34 +30,34 @@ class Lookup:
 
 
 def look_up(source: CatalogSource, query: CatalogQuery, previous: TierCatalog, now: float) -> Lookup:
-    """Make only the calls that the query needs. A call that fails does not keep the others from being made."""
+    """Make the calls that the query needs. A failed call does not prevent the others."""
     previous = _same_region(previous, query)
     problems: dict[Part, str] = {}
 
-    def ask(part: Part, needed: object, call: Callable[[], T]) -> T | None:
+    def fetch(part: Part, needed: object, call: Callable[[], T]) -> T | None:
         try:
             return call() if needed else None
-        except CallFailed as failed:
-            problems[part] = str(failed)
+        except CallFailed as error:
+            problems[part] = str(error)
             return None
 
-    types = ask("types", query.patterns or query.declared, lambda: source.list_types(query))
+    types = fetch("types", query.patterns or query.declared, lambda: source.list_types(query))
     known = {offering.shape.instance_type for offering in (previous.types if types is None else types)}
     names = sorted(name for name in known if matches(name, query.patterns))
-    zones = ask("zones", names, lambda: source.list_zones(query, names))
-    prices = ask("prices", names, lambda: source.list_prices(query, names, now))
-    subnet_zones = ask("subnets", query.subnets, lambda: source.list_subnet_zones(query))
+    zones = fetch("zones", names, lambda: source.list_zones(query, names))
+    prices = fetch("prices", names, lambda: source.list_prices(query, names, now))
+    subnet_zones = fetch("subnets", query.subnets, lambda: source.list_subnet_zones(query))
     if subnet_zones is not None and (missing := [name for name in query.subnets if name not in subnet_zones]):
         problems["subnets"] = f"{query.region} has no subnet {', '.join(missing)}"
-    image = _pinned(previous, query) or ask("image", query.image, lambda: source.resolve_image(query))
+    image = _pinned(previous, query) or fetch("image", query.image, lambda: source.resolve_image(query))
     return Lookup(query, types, zones, prices, subnet_zones, image, problems)
 
 
 def merge(lookup: Lookup, previous: TierCatalog, nodes: Iterable[Node] = ()) -> TierCatalog:
-    """The new catalog. A part that failed keeps its previous value, as far as that answers the new query.
+    """Return the new catalog. A failed part keeps its previous value, if that is still valid for the new query.
 
-    `previous` may be newer than the lookup, if another server has stored its own; its pinned image then stands.
-    `nodes` are the tier's, for the memory that they report.
+    `previous` may be newer than the lookup if another server stored it, in which case its pinned image wins.
+    `nodes` are the tier's nodes, which supply the reported memory.
     """
     query, previous = lookup.query, _same_region(previous, lookup.query)
     pinned = _pinned(previous, query)
@@ -79,7 +79,7 @@ def merge(lookup: Lookup, previous: TierCatalog, nodes: Iterable[Node] = ()) -> 
 
 
 def with_reported_memory(catalog: TierCatalog, nodes: Iterable[Node]) -> TierCatalog:
-    """The catalog with the memory that the tier's nodes report, without asking the provider."""
+    """Update the catalog with the memory that the tier's nodes report, without calling the provider."""
     if catalog.query is None:
         return catalog
     memory = {**_remembered_memory(catalog), **_reported_memory(nodes, _booted_image(catalog.query, catalog.image))}
@@ -88,13 +88,13 @@ def with_reported_memory(catalog: TierCatalog, nodes: Iterable[Node]) -> TierCat
 
 
 def memory_of(node: Node) -> int:
-    """The MiB of memory that the agent of a launched instance has reported, or 0."""
+    """Return the memory in MiB reported by a launched instance's agent, or 0 if there is no report."""
     amount = node.status.capacity.get("memory")
     return 0 if node.spec.instance is None or node.status.boot_id is None or amount is None else int(amount.total)
 
 
 def _same_region(previous: TierCatalog, query: CatalogQuery) -> TierCatalog:
-    """Nothing that is known about another provider or region carries over."""
+    """Return the previous catalog, or an empty catalog if the provider or region has changed."""
     old = previous.query
     same = old is not None and (old.provider, old.region) == (query.provider, query.region)
     return previous if same else TierCatalog()
@@ -106,7 +106,7 @@ def _has_same_image(previous: TierCatalog, query: CatalogQuery) -> bool:
 
 
 def _pinned(previous: TierCatalog, query: CatalogQuery) -> str:
-    """The ID to which a stock image resolved for this very `machine`, or "". A parameter is never pinned."""
+    """Return the stock image ID pinned for this exact `machine` spec, or "". SSM parameters are never pinned."""
     if previous.query is None or query.image.startswith(SSM_PREFIX) or "image" in previous.problems:
         return ""
     return previous.image if query.image and previous.query.machine == query.machine else ""
@@ -115,7 +115,7 @@ def _pinned(previous: TierCatalog, query: CatalogQuery) -> str:
 def _with_market(
     offering: Offering, lookup: Lookup, previous: TierCatalog, usable_zones: frozenset[str] | None
 ) -> Offering:
-    """Add the zones and the price. Of several zones' prices the highest counts, so that a budget is not exceeded."""
+    """Add the zones and price. The highest price across zones is used, so that budgets are not exceeded."""
     name = offering.shape.instance_type
     if not matches(name, lookup.query.patterns):
         return _with_shape(offering, price_per_hour=None).model_copy(update={"zones": None})
@@ -143,7 +143,7 @@ def _remembered_memory(catalog: TierCatalog) -> dict[str, int]:
 
 
 def _reported_memory(nodes: Iterable[Node], image: str | None) -> dict[str, int]:
-    """By type, the least that a node with this image reports: the kernel's share depends on the image."""
+    """Return the lowest memory reported per type by nodes with this image, since kernel overhead varies by image."""
     memory: dict[str, int] = {}
     for node in nodes:
         instance, reported = node.spec.instance, memory_of(node)
@@ -154,7 +154,7 @@ def _reported_memory(nodes: Iterable[Node], image: str | None) -> dict[str, int]
 
 
 def _with_memory(offering: Offering, reported_mib: int | None) -> Offering:
-    """The memory of a flexible shape says nothing about its next instance."""
+    """Apply the reported memory, except to flexible shapes, whose next instance may have a different size."""
     nominal = offering.nominal_memory_mib
     is_reported = reported_mib is not None and not offering.flexible
     memory = min(reported_mib, nominal) if reported_mib is not None and is_reported else usable_memory(nominal)

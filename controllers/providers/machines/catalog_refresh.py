@@ -1,7 +1,7 @@
 """The background task that keeps the catalogs of elastic tiers up to date.
 
-Every server of a shared store runs it, without a lease: the calls only read, a result is merged with whatever is stored
-when it is written, and the first server to store one postpones the refresh for all.
+Every server on a shared store runs it without a lease. This is safe because the calls are read-only and each result
+is merged with the stored catalog on write. The first server to store a result postpones the refresh for all of them.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ log = structlog.get_logger("rmctl.machines")
 REFRESH_SECONDS = 3600.0
 FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 600.0
 MAX_JITTER = 0.01
-"""The share by which a server oversleeps at most, so that servers rarely refresh concurrently."""
+"""The maximum fraction added to each delay, so that servers rarely refresh concurrently."""
 STORE_RETRY_SECONDS = 1.0
 
 
 class CatalogRefresh:
-    """Runs one task per provider, so that a provider that does not respond delays no other."""
+    """Runs one task per provider, so that an unresponsive provider does not delay the others."""
 
     def __init__(self, store: Store, environment: Environment, sources: Sequence[CatalogSource]) -> None:
         self._store = store
         self._environment = environment
         self._sources = {source.provider: source for source in sources}
         self._tried: dict[tuple[str, str], int] = {}
-        """By pool uid and tier, the pool generation at this server's last refresh."""
+        """The pool generation at this server's last refresh, keyed by pool uid and tier."""
         self._reports: set[tuple[object, ...]] = set()
-        """The distinct memory reports that this server has seen. A thousand equal nodes wake the task once."""
+        """The distinct memory reports seen so far, so that identical nodes trigger the task only once."""
         self._stopping = False
         self._tasks = [
             PeriodicTask(environment, f"catalog-{name}", partial(self._refresh_with_jitter, name), STORE_RETRY_SECONDS)
@@ -54,7 +54,7 @@ class CatalogRefresh:
 
     def start(self) -> None:
         if self._sources:
-            self._store.subscribe(self._committed)
+            self._store.subscribe(self._on_commit)
         for task in self._tasks:
             task.start(immediately=True)
 
@@ -64,7 +64,7 @@ class CatalogRefresh:
             task.stop()
 
     def refresh(self, provider: str) -> float:
-        """Refresh the provider's catalogs that are due. Returns the seconds until the next one is. Raises Failed."""
+        """Refresh the provider's due catalogs, and return the seconds until the next is due. Raises Failed."""
         source = self._sources[provider]
         with self._store.read() as tx:
             pools = [pool for pool in resources.list_all(tx, "pool") if isinstance(pool, Pool)]
@@ -79,7 +79,7 @@ class CatalogRefresh:
         return max(min(due) - self._environment.now(), 0.0)
 
     def preview(self, pool: Pool) -> Mapping[str, TierCatalog]:
-        """Look up the catalogs that a pool would get if it were applied, and store nothing."""
+        """Look up the catalogs that a pool would get if it were applied, without storing them."""
         previewed = {}
         for tier in pool.spec.tiers:
             source = self._sources.get(tier.kind)
@@ -96,11 +96,11 @@ class CatalogRefresh:
         return self.refresh(provider) * (1 + MAX_JITTER * self._environment.random().random())
 
     def _refresh_tier(self, source: CatalogSource, pool: Pool, tier: Tier, stored: StoredCatalog | None) -> list[float]:
-        """Returns when the tier's catalog is due next, if it has one."""
+        """Refresh the tier's catalog if needed. Returns its next due time, or an empty list if it has no catalog."""
         query, now = query_of(tier, source.region), self._environment.now()
         if query is None:
             return []
-        # A restart or any change to the pool may have been made to fix the failure.
+        # Retry early after a server restart or a pool change, since either may have fixed the failure.
         is_retry = stored is not None and stored.failures and self._tried.get((pool.uid, tier.name)) != pool.generation
         if stored is None or stored.catalog.query != query or is_retry or _is_due(stored, now):
             lookup = look_up(source, query, _catalog_of(stored), now)
@@ -116,26 +116,26 @@ class CatalogRefresh:
                 self._store.write(partial(_store_memory, ref=pool.ref, tier=tier.name, nodes=nodes))
         return [stored.due_at]
 
-    def _committed(self, notes: Sequence[object]) -> None:
-        for note in notes_of(notes, ResourceWritten):
-            match note.resource:
-                case Pool() as pool if note.before is None or note.before.generation != pool.generation:
-                    self._wake()
+    def _on_commit(self, notifications: Sequence[object]) -> None:
+        for written in notes_of(notifications, ResourceWritten):
+            match written.resource:
+                case Pool() as pool if written.before is None or written.before.generation != pool.generation:
+                    self._trigger_tasks()
                 case Node() as node if node.spec.instance is not None and (memory := memory_of(node)):
                     spec, image = node.spec, node.spec.instance.machine.image
                     if (report := (spec.pool, spec.tier, spec.instance_type, image, memory)) not in self._reports:
                         self._reports.add(report)
-                        self._wake()
+                        self._trigger_tasks()
                 case _:
                     pass
 
-    def _wake(self) -> None:
+    def _trigger_tasks(self) -> None:
         for task in self._tasks:
             task.trigger()
 
 
 def _is_due(stored: StoredCatalog, now: float) -> bool:
-    """A time too far ahead was set by a clock that has been turned back since."""
+    """Return True if a refresh is due. A due time too far in the future means that the clock was set back."""
     return not 0 < stored.due_at - now < 2 * REFRESH_SECONDS
 
 
@@ -144,7 +144,7 @@ def _catalog_of(stored: StoredCatalog | None) -> TierCatalog:
 
 
 def _store_lookup(tx: Tx, ref: Ref, tier: str, lookup: Lookup) -> float:
-    """Returns when to refresh next. A lookup for a tier that has changed meanwhile is discarded."""
+    """Store a lookup and return the next refresh time. The lookup is discarded if the tier has since changed."""
     pool = resources.find(tx, ref)
     spec = pool.spec.tier(tier) if isinstance(pool, Pool) else None
     if pool is None or spec is None or query_of(spec, lookup.query.region) != lookup.query:
@@ -173,7 +173,7 @@ def _store_memory(tx: Tx, ref: Ref, tier: str, nodes: Sequence[Node]) -> None:
 
 
 def _put(tx: Tx, pool: Ref, stored: StoredCatalog) -> None:
-    """A new revision counts as a gain of capacity, which enqueues the pool's pending jobs in their order."""
+    """Store the catalog. A new revision counts as new capacity, so the pool's pending jobs are enqueued in order."""
     spares = Ref("spare-pool", pool.name)
     if catalogs.put(tx, pool.name, stored) and resources.contains(tx, spares):
         queue.enqueue(tx, spares)
@@ -186,7 +186,7 @@ def _nodes(tx: Tx, pool: str, tier: str) -> list[Node]:
 
 
 def _unneeded(pool: Pool, stored: Mapping[str, StoredCatalog]) -> list[str]:
-    """The tiers that have a catalog, but were removed or no longer ask for one."""
+    """Return the tiers that have a stored catalog but were removed or no longer need one."""
     return [name for name in stored if (tier := pool.spec.tier(name)) is None or query_of(tier, "") is None]
 
 

@@ -1,4 +1,4 @@
-"""The read-only calls that fill a tier's catalog, which each provider implements."""
+"""The read-only interface that each provider implements to populate a tier's catalog."""
 
 from __future__ import annotations
 
@@ -12,41 +12,41 @@ from rmctl.resources.tier_catalog import CatalogQuery, Offering, usable_memory
 
 ANY_ZONE = ""
 Prices = Mapping[str, Mapping[str, float]]
-"""Hourly prices by instance type and zone. A price that holds in the whole region has the zone `ANY_ZONE`."""
+"""Hourly prices by instance type and zone. A region-wide price uses the zone `ANY_ZONE`."""
 
 
 class CatalogSource(Protocol):
-    """Every method returns its complete result or raises CallFailed, without retries. Thread-safe.
+    """A source of catalog data. Each method returns a complete result or raises CallFailed, without retrying.
 
-    `region` is the region of tiers that name none.
+    Implementations are thread-safe. `region` is the default for tiers that do not specify one.
     """
 
     provider: str
     region: str
 
     def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
-        """At least the types that the query selects or declares, of any architecture, without zones and prices."""
+        """Return at least the matching and declared types, for any architecture, without zones or prices."""
         ...
 
     def list_zones(self, query: CatalogQuery, types: Sequence[str]) -> Mapping[str, Sequence[str]] | None:
-        """The zones that offer each type, or None if the provider cannot tell."""
+        """Return the zones that offer each type, or None if the provider does not report this."""
         ...
 
     def list_prices(self, query: CatalogQuery, types: Sequence[str], now: float) -> Prices: ...
 
     def list_subnet_zones(self, query: CatalogQuery) -> Mapping[str, str]:
-        """The zone of each of the query's subnets that exists."""
+        """Return the zone of each subnet in the query. Subnets that do not exist are omitted."""
         ...
 
     def resolve_image(self, query: CatalogQuery) -> str:
-        """The ID of the newest image that the query names."""
+        """Return the ID of the latest image that matches the query."""
         ...
 
 
 def offering_of(
     name: str, *, vcpus: int, memory_mib: int, gpus: Sequence[GpuShape], architecture: str, flexible: bool
 ) -> Offering:
-    """`memory_mib` is the nominal memory. Cores equal vCPUs, because an agent reports logical CPUs as its cores."""
+    """Build an offering from the nominal memory. Cores equal vCPUs, because agents report logical CPUs as cores."""
     shape = InstanceShape(
         instance_type=name,
         total_capacity=vcpus,
@@ -59,8 +59,8 @@ def offering_of(
 
 @contextmanager
 def naming(action: str) -> Iterator[None]:
-    """Put the API action in front of a failure's message, which rarely says what the caller lacks permission for."""
+    """Prefix a failure's message with the API action, since providers rarely say which permission is missing."""
     try:
         yield
-    except CallFailed as failed:
-        raise CallFailed(failed.meaning, f"{action}: {failed}") from None
+    except CallFailed as error:
+        raise CallFailed(error.meaning, f"{action}: {error}") from None

@@ -1,7 +1,7 @@
-"""The parameters of RunInstances, as a pure function of the request and the version of its launch template.
+"""Builds the RunInstances parameters, as a pure function of the request and its launch template version.
 
 The tier's fields take precedence over the template, and the template over rmctl's defaults. EC2 does not specify how
-deeply it merges a parameter with the template's, so every structure that is sent repeats the template's values.
+deeply it merges parameters with the template, so every structure that is sent repeats the template's values.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from rmctl.resources.kinds.pool import RootVolume
 
 TAGGED = ("instance", "volume", "network-interface")
 HOST_HOPS, CONTAINER_HOPS = 1, 2
-"""How far the metadata service's token travels. A container's bridge is one more hop."""
+"""The hop limit for metadata service tokens. A container's bridge adds one hop."""
 
 Template = Mapping[str, Any]
-"""The `LaunchTemplateData` of a version; empty if the request has no template."""
+"""A template version's `LaunchTemplateData`. Empty if the request has no template."""
 
 
 def run_parameters(
     request: MachineRequest, tags: Mapping[str, str], template: Template, root_device: str | None
 ) -> dict[str, Any]:
-    """All parameters but the client token. `root_device` is the image's, and is needed only for a root volume.
+    """Return all parameters except the client token. The image's `root_device` is needed only for a root volume.
 
-    A request that an earlier release stored must keep its parameters, or EC2 rejects its token.
-    Raises CallFailed if the template contradicts the request.
+    A request stored by an earlier release must produce the same parameters, or EC2 rejects its token.
+    Raises CallFailed if the template conflicts with the request.
     """
     conflict = next(_conflicts(request, template, root_device), None)
     if conflict is not None:
@@ -67,7 +67,7 @@ def template_error(request: MachineRequest, problem: str) -> CallFailed:
 
 
 def _conflicts(request: MachineRequest, template: Template, root_device: str | None) -> Iterator[str]:
-    """The settings of a template that rmctl can neither honour nor silently override."""
+    """Yield the template settings that rmctl can neither honour nor safely override."""
     if template.get("UserData"):
         yield "has user data, which rmctl's boot script would replace; move it to machine.setup"
     if template.get("DisableApiTermination"):
@@ -76,7 +76,7 @@ def _conflicts(request: MachineRequest, template: Template, root_device: str | N
         yield "disables the metadata service, from which the instance reads its boot script; enable it"
     market = template.get("InstanceMarketOptions", {}).get("MarketType")
     if market is not None and (market == "spot") != (request.launch_mode == "spot"):
-        yield f"has the market type {market}, but the tier's launchMode is {request.launch_mode}; make them agree"
+        yield f"has market type {market}, but the tier's launchMode is {request.launch_mode}; they must match"
     spot = _spot_options(template)
     if spot.get("SpotInstanceType") == "persistent" or spot.get("InstanceInterruptionBehavior") in (
         "stop",
@@ -85,10 +85,10 @@ def _conflicts(request: MachineRequest, template: Template, root_device: str | N
         yield "makes a persistent spot request, which relaunches instances on its own; use a one-time request"
     for interface in template.get("NetworkInterfaces", ()):
         if any(interface.get(name) for name in ("NetworkInterfaceId", "PrivateIpAddress", "PrivateIpAddresses")):
-            yield "names a network interface or private address, which only one instance can use; remove it"
+            yield "specifies a network interface or private address, which only one instance can use; remove it"
     volume, volume_type = request.root_volume, _root_ebs(template, root_device).get("VolumeType")
     if volume is not None and volume_type not in (None, volume.type):
-        yield f"has a root volume of type {volume_type}, but rootVolume.type is {volume.type}; make them agree"
+        yield f"has a root volume of type {volume_type}, but rootVolume.type is {volume.type}; they must match"
 
 
 def _metadata_options(request: MachineRequest, template: Template) -> dict[str, Any]:
@@ -121,7 +121,7 @@ def _network(request: MachineRequest, template: Template) -> dict[str, Any]:
         }
         parameters["Placement"] = placement | {"AvailabilityZone": request.zone}
     if template.get("NetworkInterfaces"):
-        # EC2 rejects an instance-level subnet or security group beside network interfaces, even those of a template.
+        # EC2 rejects an instance-level subnet or security group if there are network interfaces, even from a template.
         if request.subnet or request.security_groups:
             parameters["NetworkInterfaces"] = _interfaces(request, template["NetworkInterfaces"])
         return parameters
@@ -133,9 +133,9 @@ def _network(request: MachineRequest, template: Template) -> dict[str, Any]:
 
 
 def _interfaces(request: MachineRequest, inherited: list[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """The primary interface gets the tier's subnet and groups. Other interfaces in its subnet move with it."""
+    """Apply the tier's subnet and groups to the primary interface. Other interfaces in its subnet move with it."""
     interfaces = [dict(interface) for interface in inherited]
-    primary = next((one for one in interfaces if not one.get("DeviceIndex") and not one.get("NetworkCardIndex")), None)
+    primary = next((nic for nic in interfaces if not nic.get("DeviceIndex") and not nic.get("NetworkCardIndex")), None)
     if primary is None:
         primary = {}
         interfaces.insert(0, primary)

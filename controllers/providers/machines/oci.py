@@ -1,4 +1,4 @@
-"""Machines on Oracle's cloud, through its SDK."""
+"""The Oracle Cloud Infrastructure (OCI) provider, implemented with the OCI SDK."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ MEANINGS: Mapping[str, Meaning] = MappingProxyType(
         "TooManyRequests": "THROTTLED",
     }
 )
-"""By error code. Other codes are refusals below 500, and else unknown."""
+"""Keyed by error code. Other codes are INVALID below status 500, and UNKNOWN otherwise."""
 FULL = ("out of host capacity", "out of capacity")
-"""Parts of messages, in small letters. Missing capacity has the status and the code of an internal error."""
+"""Lowercase message fragments. OCI reports insufficient capacity with the status and code of an internal error."""
 STATES: Mapping[str, Any] = MappingProxyType(
     {
         "PROVISIONING": "starting",
@@ -65,9 +65,9 @@ STATES: Mapping[str, Any] = MappingProxyType(
 LATE_FAILURES: Mapping[Meaning, Refusal] = MappingProxyType(
     {"NO_CAPACITY": "NO_CAPACITY", "QUOTA": "QUOTA", "CREDENTIALS": "CREDENTIALS", "NOT_FOUND": "INVALID"}
 )
-"""The reason for an instance's end, by the meaning of its work request's error."""
+"""Maps the classification of a work request's error to the reason why the instance ended."""
 INVALID_CODES = frozenset({"InvalidParameter", "MissingParameter", "RelatedResourceNotAuthorizedOrNotFound"})
-"""A work request's error has no HTTP status that would tell a bad request from an internal error."""
+"""Codes that indicate a bad request. Work request errors have no HTTP status to distinguish them by."""
 PAGE = 500
 MAX_CACHED_REASONS = 10_000
 CONSOLE_HISTORY_BYTES = 1024 * 1024
@@ -79,7 +79,7 @@ NO_REASON: Ending = (None, "")
 
 
 class Oci(Cloud):
-    """OCI Compute in one compartment, with the API key of a configuration as the SDK reads it."""
+    """The OCI Compute client for one compartment, authenticated with the API key from an SDK configuration."""
 
     provider = "oci"
 
@@ -93,9 +93,9 @@ class Oci(Cloud):
         page: int = PAGE,
         capture_seconds: float = CONSOLE_CAPTURE_SECONDS,
     ) -> None:
-        """`endpoint` replaces the addresses of every region."""
+        """`endpoint` overrides the endpoint for all regions."""
         oci.regions.skip_instance_metadata_service()
-        self._config = {**config, "log_requests": False}  # the log would have the join tokens
+        self._config = {**config, "log_requests": False}  # request logs would contain join tokens
         self.region = str(config["region"])
         self._compartment = compartment
         self._page = page
@@ -112,12 +112,12 @@ class Oci(Cloud):
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> Machine:
         details = self._details(request, tags)
-        with reservation_refusals(request, self._reservation), _failures():
+        with reservation_refusals(request, self._reservation), _translate_errors():
             compute = self._client(ComputeClient, request.region)
             return self._machines(request.region, [compute.launch_instance(details, opc_retry_token=token).data])[0]
 
     def terminate(self, region: str, machine: str) -> None:
-        with _failures():
+        with _translate_errors():
             try:
                 self._client(ComputeClient, region).terminate_instance(machine)
             except exceptions.ServiceError as error:
@@ -127,31 +127,31 @@ class Oci(Cloud):
 
     def find(self, region: str, machine: str) -> Machine | None:
         try:
-            with _failures():
+            with _translate_errors():
                 return self._machines(region, [self._client(ComputeClient, region).get_instance(machine).data])[0]
-        except CallFailed as failed:
-            if failed.meaning == "NOT_FOUND":
+        except CallFailed as error:
+            if error.meaning == "NOT_FOUND":
                 return None
             raise
 
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[Machine, ...]:
-        """Lists cannot be filtered by tags, but by the name, which is the effect."""
-        named = {"display_name": tags[EFFECT_TAG]} if EFFECT_TAG in tags else {}
-        with _failures():
+        """List instances. OCI cannot filter by tag, but can filter by display name, which is the effect id."""
+        name_filter = {"display_name": tags[EFFECT_TAG]} if EFFECT_TAG in tags else {}
+        with _translate_errors():
             compute = self._client(ComputeClient, region)
-            found = self._every(compute.list_instances, limit=self._page, **named)
-            return self._machines(region, (one for one in found if has_tags(one.freeform_tags or {}, tags)))
+            instances = self._paginate(compute.list_instances, limit=self._page, **name_filter)
+            return self._machines(region, (item for item in instances if has_tags(item.freeform_tags or {}, tags)))
 
     def console_output(self, region: str, machine: str) -> str:
         """Capture a console history, wait for it, read it and delete it."""
-        with _failures():
+        with _translate_errors():
             compute = self._client(ComputeClient, region)
             history = compute.capture_console_history(models.CaptureConsoleHistoryDetails(instance_id=machine)).data.id
             try:
                 self._await_capture(compute, history)
                 content = compute.get_console_history_content(history, length=CONSOLE_HISTORY_BYTES).data
             finally:
-                with suppress(CallFailed), _failures():
+                with suppress(CallFailed), _translate_errors():
                     compute.delete_console_history(history)
             return bytes(content).decode(errors="replace")[-MAX_CONSOLE_CHARS:]
 
@@ -173,18 +173,18 @@ class Oci(Cloud):
 
     @contextmanager
     def listing(self, operation: str, region: str, **filters: str) -> Iterator[list[Any]]:
-        """All items of a list operation of Compute. Errors, also those in reading the items, become CallFailed."""
-        with _failures():
-            yield self._every(getattr(self._client(ComputeClient, region), operation), limit=self._page, **filters)
+        """Yield all items from a Compute list operation. Errors, including those in the block, become CallFailed."""
+        with _translate_errors():
+            yield self._paginate(getattr(self._client(ComputeClient, region), operation), limit=self._page, **filters)
 
-    def _every(self, call: Callable[..., Any], **options: Any) -> list[Any]:
-        """The items of all pages. The SDK's own way of paging retries every call for minutes."""
-        answer = call(self._compartment, **options)
-        found = list(answer.data)
-        while answer.has_next_page:
-            answer = call(self._compartment, page=answer.next_page, **options)
-            found += answer.data
-        return found
+    def _paginate(self, call: Callable[..., Any], **options: Any) -> list[Any]:
+        """Return the items from all pages. The SDK's own pagination is avoided because it retries for minutes."""
+        response = call(self._compartment, **options)
+        items = list(response.data)
+        while response.has_next_page:
+            response = call(self._compartment, page=response.next_page, **options)
+            items += response.data
+        return items
 
     def _client(self, kind: type, region: str) -> Any:
         with self._lock:
@@ -198,9 +198,9 @@ class Oci(Cloud):
             if not value:
                 raise CallFailed("INVALID", f"request.{field}: required for OCI")
         if request.instance_profile:
-            raise CallFailed("INVALID", "request.instanceProfile: OCI has none; use a dynamic group")
+            raise CallFailed("INVALID", "request.instanceProfile: not supported on OCI; use a dynamic group")
         if request.launch_template is not None:
-            raise CallFailed("INVALID", "request.launchTemplate: OCI has none")
+            raise CallFailed("INVALID", "request.launchTemplate: not supported on OCI")
         size = request.vcpus or request.memory_mib
         return models.LaunchInstanceDetails(
             availability_domain=request.zone,
@@ -231,7 +231,7 @@ class Oci(Cloud):
         )
 
     def _reservation(self, region: str, name: str) -> Reservation:
-        with _failures():
+        with _translate_errors():
             reservation = self._client(ComputeClient, region).get_compute_capacity_reservation(name).data
             available: Counter[str] = Counter()
             for config in reservation.instance_reservation_configs or ():
@@ -241,7 +241,7 @@ class Oci(Cloud):
             return Reservation(state.lower(), usable, reservation.availability_domain, available)
 
     def _machines(self, region: str, instances: Iterable[Any]) -> tuple[Machine, ...]:
-        """If work requests cannot be read, the instances are still listed, without the reasons for their ends."""
+        """Convert instances. If work requests cannot be read, they are returned without their termination reasons."""
         machines, readable = [], True
         for instance in instances:
             ending = self._reasons.get(instance.id)
@@ -254,10 +254,10 @@ class Oci(Cloud):
         return tuple(machines)
 
     def _launch_failure(self, region: str, machine: str) -> Ending:
-        """The errors of the work request that launched an instance. They are cached once it has finished."""
-        with _failures():
+        """Return the errors from the instance's launch work request. The result is cached once the request finishes."""
+        with _translate_errors():
             client = self._client(WorkRequestClient, region)
-            requests = self._every(client.list_work_requests, resource_id=machine)
+            requests = self._paginate(client.list_work_requests, resource_id=machine)
             launch = next((request for request in requests if request.operation_type == "LaunchInstance"), None)
             status = "SUCCEEDED" if launch is None else launch.status
             errors = [] if launch is None or status == "SUCCEEDED" else client.list_work_request_errors(launch.id).data
@@ -270,10 +270,10 @@ class Oci(Cloud):
 
 
 def _ending(errors: list[Any]) -> Ending:
-    meanings = (meaning_of(error.code, error.message, 500) for error in errors)
-    otherwise: Refusal = "INVALID" if any(error.code in INVALID_CODES for error in errors) else "TERMINATED"
-    reason = next((LATE_FAILURES[meaning] for meaning in meanings if meaning in LATE_FAILURES), otherwise)
-    return reason, "; ".join(f"{error.code}: {error.message}" for error in errors) or "its launch failed"
+    kinds = (meaning_of(error.code, error.message, 500) for error in errors)
+    fallback: Refusal = "INVALID" if any(error.code in INVALID_CODES for error in errors) else "TERMINATED"
+    reason = next((LATE_FAILURES[kind] for kind in kinds if kind in LATE_FAILURES), fallback)
+    return reason, "; ".join(f"{error.code}: {error.message}" for error in errors) or "the launch failed"
 
 
 def _machine(region: str, instance: Any, ending: Ending) -> Machine:
@@ -293,16 +293,16 @@ def _machine(region: str, instance: Any, ending: Ending) -> Machine:
 
 
 def read_config(path: str, profile: str) -> dict[str, Any]:
-    """The API key of a profile. Raises ValueError, without the contents of the file."""
+    """Read a profile's API key configuration. Raises ValueError, which never quotes the file's contents."""
     try:
         config = oci.config.from_file(path, profile)
         if "authentication_type" in config:
-            raise ValueError("authentication_type is not supported: name a user, a fingerprint and a key_file")
+            raise ValueError("authentication_type is not supported: set user, fingerprint and key_file instead")
         oci.config.validate_config(config)
     except exceptions.InvalidConfig as error:
         raise ValueError(f"{path}, profile {profile}: {', '.join(sorted(error.errors))} missing or malformed") from None
     except configparser.Error:
-        raise ValueError(f"{path} is not a configuration of OCI") from None
+        raise ValueError(f"{path} is not a valid OCI configuration file") from None
     except exceptions.ConfigFileNotFound:
         raise ValueError(f"{path} does not exist") from None
     except exceptions.ProfileNotFound:
@@ -314,14 +314,14 @@ def read_config(path: str, profile: str) -> dict[str, Any]:
 
 def meaning_of(code: str | None, message: str, status: int) -> Meaning:
     text = message.lower()
-    if status >= 500 and any(words in text for words in FULL):
+    if status >= 500 and any(phrase in text for phrase in FULL):
         return "NO_CAPACITY"
     return MEANINGS.get(code or "", "INVALID" if status < 500 else "UNKNOWN")
 
 
 @contextmanager
-def _failures() -> Iterator[None]:
-    """Turn the errors of the SDK into CallFailed. Their own texts have the whole request in them."""
+def _translate_errors() -> Iterator[None]:
+    """Translate SDK errors into CallFailed, discarding SDK messages that contain the whole request."""
     try:
         yield
     except CallFailed:
@@ -332,14 +332,14 @@ def _failures() -> Iterator[None]:
             raise unreadable("oci") from None
         raise CallFailed(meaning_of(error.code, text, error.status), f"{error.code or error.status}: {text}") from None
     except exceptions.ConnectTimeout:
-        raise CallFailed("LATER", "the provider could not be reached in time") from None
+        raise CallFailed("LATER", "timed out connecting to the provider") from None
     except exceptions.RequestException as error:
         raise CallFailed("UNKNOWN", f"the connection failed: {type(error).__name__}") from None
     except exceptions.ClientError as error:
         raise CallFailed("CREDENTIALS", f"{type(error).__name__}: {error}") from None
-    except AttributeError:  # an answer without the fields of a machine
+    except AttributeError:  # the response lacks the expected instance fields
         raise unreadable("oci") from None
     except ValueError as error:
         raise CallFailed("UNKNOWN", str(error)) from None
-    except Exception as error:  # noqa: BLE001  the SDK lets errors of its libraries through
+    except Exception as error:  # noqa: BLE001  the SDK leaks exceptions from its dependencies
         raise unexpected("oci", error) from None

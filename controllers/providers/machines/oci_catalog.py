@@ -1,4 +1,4 @@
-"""Shapes and platform images from OCI Compute, whose API has no prices."""
+"""Fetches shapes and platform images from OCI Compute. Its API does not provide prices."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STOCK_SYSTEMS = {"ubuntu-24.04": ("Canonical Ubuntu", "24.04")}
 """The operating system and version of each stock image. OCI has no Debian platform image."""
 ARM_PROCESSORS = ("Ampere", "Grace")
 ONE_VCPU_PER_OCPU = re.compile(r"\.Standard\.A1\.")
-"""An OCPU is one core of an Ampere A1, and two vCPUs in the other shapes."""
+"""An OCPU is one vCPU on Ampere A1 shapes, and two vCPUs on all others."""
 
 
 class OciCatalog(CatalogSource):
@@ -33,7 +33,7 @@ class OciCatalog(CatalogSource):
             return [_offering(shape) for shape in shapes if shape.ocpus and shape.memory_in_gbs]
 
     def list_zones(self, query: CatalogQuery, types: Sequence[str]) -> Mapping[str, Sequence[str]] | None:
-        """A shape does not name its availability domains, so each of the tier's is listed."""
+        """List shapes once per tier zone, since a shape does not report its availability domains."""
         zones = defaultdict(list)
         for zone in query.zones:
             listing = self._cloud.listing("list_shapes", query.region, availability_domain=zone)
@@ -46,11 +46,11 @@ class OciCatalog(CatalogSource):
         return {}
 
     def list_subnet_zones(self, query: CatalogQuery) -> Mapping[str, str]:  # noqa: ARG002
-        """A subnet spans its region."""
+        """Return no zones, since OCI subnets are regional."""
         return {}
 
     def resolve_image(self, query: CatalogQuery) -> str:
-        """Custom images inherit the system and version of their base, but only platform images have no compartment."""
+        """Return the latest platform image. Custom images can have the same OS and version, but have a compartment."""
         if query.image not in STOCK_SYSTEMS:
             raise CallFailed("INVALID", f"oci has no stock image {query.image}: use {', '.join(STOCK_SYSTEMS)}")
         system, version = STOCK_SYSTEMS[query.image]
@@ -65,15 +65,15 @@ class OciCatalog(CatalogSource):
         )
         with naming("ListImages"), listing as images:
             for image in images:
-                words = (image.display_name or "").split("-")
-                architecture = "arm64" if "aarch64" in words else "x86_64"
-                if image.compartment_id is None and architecture == query.architecture and "Minimal" not in words:
+                name_parts = (image.display_name or "").split("-")
+                architecture = "arm64" if "aarch64" in name_parts else "x86_64"
+                if image.compartment_id is None and architecture == query.architecture and "Minimal" not in name_parts:
                     return str(image.id)
             raise CallFailed("INVALID", f"{query.region} has no {system} {version} image for {query.architecture}")
 
 
 def _offering(shape: Any) -> Offering:
-    """A flexible shape is described with its default size."""
+    """Convert a shape. Flexible shapes are described at their default size."""
     is_arm = any(name in (shape.processor_description or "") for name in ARM_PROCESSORS)
     has_gpus = shape.gpus and "NVIDIA" in (shape.gpu_description or "")
     return offering_of(

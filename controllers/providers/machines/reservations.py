@@ -1,6 +1,6 @@
-"""Recognises the refusal of a launch whose capacity reservation cannot take the instance.
+"""Detects launches that were rejected because their capacity reservation cannot take the instance.
 
-Neither provider documents an error code for every such case. After a refusal, the reservation itself is read instead.
+Neither provider documents an error code for every such case, so the reservation is inspected after a rejection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ AMBIGUOUS = frozenset({"INVALID", "NOT_FOUND", "QUOTA", "NOT_OFFERED"})
 @dataclass(frozen=True)
 class Reservation:
     state: str
-    """The provider's word, in lower case."""
+    """The state as reported by the provider, in lowercase."""
     usable: bool
     zone: str
     available: Mapping[str, int]
@@ -27,21 +27,21 @@ class Reservation:
 
 @contextmanager
 def reservation_refusals(request: MachineRequest, find: Callable[[str, str], Reservation | None]) -> Iterator[None]:
-    """Turn a refusal into NO_CAPACITY if the request's reservation explains it. `find` takes a region and an ID."""
+    """Convert a rejection to NO_CAPACITY if the request's reservation explains it. `find` takes a region and an ID."""
     try:
         yield
-    except CallFailed as failed:
+    except CallFailed as error:
         name = request.capacity_reservation
-        if name is None or failed.meaning not in AMBIGUOUS:
+        if name is None or error.meaning not in AMBIGUOUS:
             raise
         try:
             reservation = find(request.region, name)
         except CallFailed:
-            raise failed from None
+            raise error from None
         obstacle = None if reservation is None else _obstacle(reservation, request)
         if obstacle is None:
             raise
-        raise CallFailed("NO_CAPACITY", f"capacity reservation {name} {obstacle} ({failed})") from None
+        raise CallFailed("NO_CAPACITY", f"capacity reservation {name} {obstacle} ({error})") from None
 
 
 def _obstacle(reservation: Reservation, request: MachineRequest) -> str | None:
@@ -52,5 +52,5 @@ def _obstacle(reservation: Reservation, request: MachineRequest) -> str | None:
     if request.instance_type not in reservation.available:
         return f"does not cover {request.instance_type}"
     if reservation.available[request.instance_type] <= 0:
-        return f"has no unused {request.instance_type}"
+        return f"has no {request.instance_type} capacity left"
     return None
