@@ -131,5 +131,5 @@ def orders(strategy: Strategy, phase: MovePhase, state: Seen, *, pause_ordered: 
             return frozenset()
 
 
-def _at_least(state: TargetState, wanted: TargetState) -> bool:
-    return state != "over" and _PROGRESS.index(state) >= _PROGRESS.index(wanted)
+def _at_least(state: TargetState, required: TargetState) -> bool:
+    return state != "over" and _PROGRESS.index(state) >= _PROGRESS.index(required)

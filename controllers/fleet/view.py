@@ -159,10 +159,10 @@ class Fleet:
         self._revision, self._placements = changes.head(tx), placement_log.head(tx)
         for pool in resources.list_all(tx, "pool"):
             assert isinstance(pool, Pool)
-            self._pool(pool)
+            self._update_pool(pool)
         for service in resources.list_all(tx, "node-service"):
             assert isinstance(service, NodeService)
-            self._service(service)
+            self._update_service(service)
         self._capacities = ledger.all_rooms(tx)
         self._blocks = ledger.all_blocks(tx)
         self._devices = {node: board_of(devices) for node, devices in device_bookings.all_devices(tx).items()}
@@ -176,7 +176,7 @@ class Fleet:
             self._refresh_node(node.name)
         for job in (*resource_rows.list_pending(tx, "job"), *resources.list_all(tx, "reservation")):
             assert isinstance(job, Job | Reservation)
-            self._job(job)
+            self._update_backlog(job)
         for backlog in self.backlogs.values():
             backlog.unblock()
 
@@ -230,15 +230,15 @@ class Fleet:
                 self.nodes.put(resource)
                 self._refresh_node(resource.name)
             case Pool():
-                self._pool(resource)
+                self._update_pool(resource)
             case NodeService():
-                self._service(resource)
+                self._update_service(resource)
             case Job() | Reservation():
-                self._job(resource)
+                self._update_backlog(resource)
             case _:
                 pass
 
-    def _pool(self, pool: Pool) -> None:
+    def _update_pool(self, pool: Pool) -> None:
         """Only a spec change can add capacity. Changes to the status totals are ignored."""
         if self._pools.get(pool.name) != pool.spec:
             self._pools[pool.name] = pool.spec
@@ -250,7 +250,7 @@ class Fleet:
                 self.touched.add(("node", node.name))
                 self._refresh_node(node.name)
 
-    def _service(self, service: NodeService) -> None:
+    def _update_service(self, service: NodeService) -> None:
         """Set aside capacity for a node service on its current and future nodes."""
         needs = None if service.deleting else service.status.needs
         if needs is not None and self._services.get(service.name) != (service.spec, needs):
@@ -263,7 +263,7 @@ class Fleet:
         for pool in self._pools if service.spec.pool is None else (service.spec.pool,):
             self.backlog(pool).unblock()
 
-    def _job(self, job: Pending) -> None:
+    def _update_backlog(self, job: Pending) -> None:
         placed = job.status.node if isinstance(job, Job) else job.status.allocations
         job_backlog = (
             self.backlog(job.spec.pool) if job.status.phase == "pending" and not (job.deleting or placed) else None
@@ -296,7 +296,7 @@ class Fleet:
             case Pool():
                 self._pools.pop(resource.name, None)
             case NodeService() if resource.name in self._services:
-                self._service(resource)
+                self._update_service(resource)
             case Job() | Reservation():
                 self.backlog(resource.spec.pool).drop(resource.uid)
                 self._preempting.pop(resource.uid, None)

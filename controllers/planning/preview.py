@@ -359,5 +359,5 @@ def _too_late(schedule: Schedule, pool: Pool, name: str) -> str:
 def _missing(request: Request, view: FleetView, policy: PoolPolicy) -> tuple[str, ...]:
     offered = {key for node in view.pool(request.pool) for key in node.labels}
     offered |= {key for tier in policy.tiers for shape in tier.shapes for key in shape.labels}
-    wanted = [key for key in request.labels if key.startswith(CAPABILITY_PREFIX)]
-    return tuple(sorted(key.removeprefix(CAPABILITY_PREFIX) for key in wanted if key not in offered))
+    required = [key for key in request.labels if key.startswith(CAPABILITY_PREFIX)]
+    return tuple(sorted(key.removeprefix(CAPABILITY_PREFIX) for key in required if key not in offered))

@@ -51,7 +51,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
     current, inside = current_placements(resource, held, scratch), claims_inside(resource, held, scratch)
     allocation_ids = [booking.id for booking in held]
     with scratch.without([*allocation_ids, *inside]) as view:
-        result, members = _answer(resource, reader, view, policy, current)
+        result, members = _evaluate(resource, reader, view, policy, current)
     if members:
         for claim in allocation_ids:
             scratch.drop_claim(claim)
@@ -60,7 +60,7 @@ def preview_reservation(tx: Tx, resource: Reservation, fleet: Fleet, scratch: Fl
     return result
 
 
-def _answer(
+def _evaluate(
     resource: Reservation,
     reader: FleetReader,
     view: FleetView,

@@ -130,10 +130,10 @@ class PluginHost:
             handshake, problem = None, ""
         if handshake is None:
             source = plugin_sources[min(max(child.at, 1), len(plugin_sources)) - 1]
-            exit_status = self._end()
+            exit_status = self._kill_child()
             raise source.wrong(f": {problem or f'crashed with {exit_status} while loading'}")
         if "plugins" not in handshake:
-            self._end()
+            self._kill_child()
             raise Invalid([FieldError(path, message) for path, message in handshake["unusable"]])
         child.loaded = True
         self._listing = handshake["plugins"]
@@ -147,7 +147,7 @@ class PluginHost:
         if child is not None:
             child.let_go()
         with self._lock:
-            self._end()
+            self._kill_child()
 
     def _proxy(self, description: Document) -> Plugin:
         return Plugin(
@@ -267,7 +267,7 @@ class PluginHost:
         """Kill the child and suspend the running rule in this pool, or in all pools if it has failed in several."""
         rule_number = child.at if child.loaded else 0
         rule = self._rules[rule_number - 1] if 0 < rule_number <= len(self._rules) else None
-        exit_status, plan = self._end(), self._plan
+        exit_status, plan = self._kill_child(), self._plan
         if self._closed:
             raise Stopped
         text = f"{problem.format(exit_status)} and is suspended for {format_duration(self._limits.pause_seconds)}"
@@ -284,7 +284,7 @@ class PluginHost:
         self._started_at, self._waited, self._plan = self._monotonic(), False, None
         return child
 
-    def _end(self) -> str:
+    def _kill_child(self) -> str:
         child, self._child = self._child, None
         return "" if child is None else child.end()
 

@@ -109,7 +109,7 @@ def _load_file(index: int, name: str) -> tuple[Plugin, ...]:
 
 def _type_error(plugin: Plugin) -> str | None:
     """Describe the first field that has the wrong type, or return None if all are valid."""
-    if not _name(plugin.id):
+    if not _is_valid_name(plugin.id):
         return f"a plugin id must be a single-line string, not {shown(plugin.id)}"
     for field, rules in (("filters", plugin.filters), ("pickers", plugin.pickers)):
         if not _is_function_map(rules):
@@ -122,7 +122,7 @@ def _type_error(plugin: Plugin) -> str | None:
 
 
 def _is_function_map(value: object) -> bool:
-    return isinstance(value, Mapping) and all(_name(name) and callable(rule) for name, rule in value.items())
+    return isinstance(value, Mapping) and all(_is_valid_name(name) and callable(rule) for name, rule in value.items())
 
 
 def _is_optional_function(value: object) -> bool:
@@ -134,10 +134,10 @@ def _is_scorer_list(value: object) -> bool:
 
 
 def _is_scorer(value: object) -> bool:
-    return isinstance(value, Scorer) and _name(value.id) and callable(value.score)
+    return isinstance(value, Scorer) and _is_valid_name(value.id) and callable(value.score)
 
 
-def _name(value: object) -> bool:
+def _is_valid_name(value: object) -> bool:
     return type(value) is str and 0 < len(value) <= MOST_TEXT and value.isprintable()
 
 

@@ -49,7 +49,7 @@ def _store(tx: Tx, resource: Resource[Any, Any], decision: Decision) -> Resource
     records = [effects.record(tx, resource, effect) for effect in decision.effects]
     texts.put(tx, decision.texts)
     for child in decision.children:
-        _child(tx, resource, child)
+        _sync_child(tx, resource, child)
     event_ids = [events.add(tx, resource.ref, resource.uid, event) for event in decision.events]
     status = decision.status
     if decision.cite is not None and isinstance(status, Status):
@@ -72,7 +72,7 @@ def _finalizers(tx: Tx, resource: Resource[Any, Any], decision: Decision, *, ope
     return (*others, EFFECTS_FINALIZER) if opened else others
 
 
-def _child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> None:
+def _sync_child(tx: Tx, owner: Resource[Any, Any], change: Apply | Delete) -> None:
     existing = resources.find(tx, change.ref)
     match change:
         case Delete():

@@ -89,7 +89,7 @@ class EffectWorkers:
             store,
             environment,
             provider,
-            ClaimSource(self._take, self._next_due, self._soonest),
+            ClaimSource(self._claim, self._next_due, self._soonest),
             self._work,
             workers=workers,
             max_claims=workers,
@@ -116,7 +116,7 @@ class EffectWorkers:
         if self._task is not None:
             self._task.join(2 * timeout)
 
-    def _take(self, tx: Tx, limit: int) -> Sequence[EffectClaim]:
+    def _claim(self, tx: Tx, limit: int) -> Sequence[EffectClaim]:
         if pauses.find_hold(tx) is not None:
             return ()
         return effects.claim(tx, self._driver.provider, limit=limit, token=self._environment.token)
@@ -153,7 +153,7 @@ class EffectWorkers:
             self._result_signal.wait(self._seconds_left())
             self._result_signal.clear()
             stopping = self._stopping
-            self._give_up_late()
+            self._time_out_overdue()
             while results := self._take_answered():
                 self._store_all(results)
             if stopping and (not self._posted or self._environment.monotonic() >= self._stop_at):
@@ -170,7 +170,7 @@ class EffectWorkers:
         last_activity = max(posted.began, self._last_response.get(posted.claim.record.target, 0.0))
         return min(last_activity + self._posting.answer_seconds, posted.began + MAX_RESPONSE_SECONDS)
 
-    def _give_up_late(self) -> None:
+    def _time_out_overdue(self) -> None:
         if not self._posted:
             self._last_response.clear()
         now = self._environment.monotonic()
@@ -185,7 +185,7 @@ class EffectWorkers:
         if self._posted.pop(posted.claim.record.id, None) is not None:
             if not (timed_out or isinstance(response, Unknown)):
                 self._last_response[posted.claim.record.target] = self._environment.monotonic()
-            self._results.append(self._answer(posted.claim, response, posted.began))
+            self._results.append(self._result_of(posted.claim, response, posted.began))
             self._result_signal.set()
 
     def _take_answered(self) -> list[Answered]:
@@ -228,9 +228,9 @@ class EffectWorkers:
         except ObserveFailed as error:
             receipt = partial(self._unobserved, claim=claim, error=str(error))
             return Answered(claim, receipt, "unobserved", self._seconds_since(began))
-        return None if response is None else self._answer(claim, response, began, recovered=recovered)
+        return None if response is None else self._result_of(claim, response, began, recovered=recovered)
 
-    def _answer(self, claim: EffectClaim, response: Answer, began: float, *, recovered: bool = False) -> Answered:
+    def _result_of(self, claim: EffectClaim, response: Answer, began: float, *, recovered: bool = False) -> Answered:
         receipt = partial(self._receipt, claim=claim, response=response, recovered=recovered)
         return Answered(claim, receipt, type(response).__name__.lower(), self._seconds_since(began))
 
